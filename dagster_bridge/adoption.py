@@ -36,14 +36,14 @@ from comity.node.client import NodeClient, OutputSpec, PermittedOutput, ReadRequ
 from comity.node.client.step_schemas import ColumnAnnotationSpec, StepOutcome
 from comity.node.client.version_responses import AdoptedAsset, AdoptionReport, SkippedAsset
 from comity.protocol.errors import ConfigError
-from comity.protocol.limits import ITEMS_MAX
+from comity.protocol.limits import INTENT_PARTITIONS_MAX
 from comity.protocol.serialization.name_escaping import AssetName, quote_asset_for_shell
 from comity.steps.enforcement.checking import TableToCheck, require_within_permit
-from comity.steps.enforcement.column_names import any_case
+from comity.steps.enforcement.column_names import fold_case
 from comity.steps.engines.table import Table
 from comity.steps.evidence.measurement import measure_code, measure_context
 from comity.steps.lifecycle.errors import StepError
-from comity.steps.lifecycle.permit_requests import PERMITTED, format_reasons, request_decision
+from comity.steps.lifecycle.permit_requests import PERMITTED_OUTCOMES, format_reasons, request_decision
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.node_access.governed_assets import GovernedAssets, read_governed_assets
 from comity.steps.node_access.preview_selection import detect_preview
@@ -57,7 +57,7 @@ from comity.steps.project_stores.stored_content import (
 from comity.steps.storage.interfaces import UNBOUND, AssetPartition, FileError, MeasuredVersion
 from comity.steps.tables.formats import UnhashableError, UnwritableError, pluralize
 
-WHY_CHARS: Final = 300
+REASON_CHARS_MAX: Final = 300
 """Characters of a reason that the project's own code gives."""
 
 
@@ -113,22 +113,22 @@ def _measure_managed_content(
 
 
 def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionReport:
-    """Bring the data that selected assets have now into lineage. `values` are the fields of a `Wish`.
+    """Bring the data that selected assets have now into lineage. `values` are the fields of a `AdoptionOptions`.
 
     Raises:
         ComityError: there is no such project or asset, or the node gives no answer.
     """
-    wish = msgspec.convert(values, AdoptionOptions)
-    definitions, root = import_definitions(wish.file, wish.module, wish.search)
+    adoption = msgspec.convert(values, AdoptionOptions)
+    definitions, root = import_definitions(adoption.file, adoption.module, adoption.search)
     options = find_gate_options(definitions)
-    client = RetryingClient(NodeClient.from_directory(wish.home), wish.wait_s)
+    client = RetryingClient(NodeClient.from_directory(adoption.home), adoption.wait_s)
     report = AdoptionReport(
         outcome="ungoverned", intent="", adopted=[], known=0, left_out=[], causes=[], needs=[]
     )
     versions: list[_ExistingVersion] = []
     data: Mapping[str, DataLocation] = options.data if options is not None else {}
-    governed = read_governed_assets(Path(wish.home))
-    for candidate in _iter_candidates(definitions, wish.select, data, governed, client, say):
+    governed = read_governed_assets(Path(adoption.home))
+    for candidate in _iter_candidates(definitions, adoption.select, data, governed, client, say):
         if not isinstance(candidate, _ExistingVersion):
             report["left_out"].append(candidate)
         elif _is_already_recorded(client, candidate):
@@ -137,10 +137,12 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
             versions.append(candidate)
     if not versions:
         return report
-    if len(versions) > ITEMS_MAX:
-        raise ProjectError(f"Cannot adopt {len(versions):,} versions at once. Select at most {ITEMS_MAX:,}.")
+    if len(versions) > INTENT_PARTITIONS_MAX:
+        raise ProjectError(
+            f"Cannot adopt {len(versions):,} versions at once. Select at most {INTENT_PARTITIONS_MAX:,}."
+        )
     code = options.code if options is not None else measure_code(root)
-    form = StepRequest(
+    base_request = StepRequest(
         orchestrator="comity",
         run=f"adopt-{uuid.uuid4()}",
         step="adopt",
@@ -148,60 +150,60 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
         code=code.digest,
         outputs=[],
         credential=detect_preview(os.environ)
-        or wish.credential
+        or adoption.credential
         or (options.credential if options is not None else ""),
         context=measure_context(code),
-        wait_s=wish.wait_s,
+        wait_s=adoption.wait_s,
     )
 
-    def report_waiting(_: StepResponse, needs: str, left_s: float) -> None:
-        say(f"waiting up to {left_s:.0f} s for {needs}")
+    def report_waiting(_: StepResponse, needs: str, remaining_s: float) -> None:
+        say(f"waiting up to {remaining_s:.0f} s for {needs}")
 
     outcomes: set[StepOutcome] = set()
-    signs = collect_export_hints(definitions)
-    for purpose, group in _group_by_purpose(versions, wish, options).items():
+    hints = collect_export_hints(definitions)
+    for purpose, group in _group_by_purpose(versions, adoption, options).items():
         outputs = [
-            replace(out, has_reader=signs.has_reader(out.asset))
+            replace(out, has_reader=hints.has_reader(out.asset))
             for out in map(_ExistingVersion.to_output_spec, group)
         ]
-        request = replace(form, outputs=outputs, purpose=purpose)
+        request = replace(base_request, outputs=outputs, purpose=purpose)
         suffix = f" for purpose {purpose}" if purpose else ""
         say(f"requesting a decision on {pluralize(len(group), 'version')}{suffix}")
-        answer = request_decision(client, request, wish.wait_s, report_waiting)
+        response = request_decision(client, request, adoption.wait_s, report_waiting)
         try:
-            _record_permitted_versions(StepLifecycle(client, request, answer), group, report)
+            _record_permitted_versions(StepLifecycle(client, request, response), group, report)
         except StepError as exc:
             # The command has an exit status for each error of the node.
             raise exc.node_error or exc from None
-        outcomes.add(answer.outcome)
+        outcomes.add(response.outcome)
     outcomes.discard("ungoverned")
     if len(outcomes) == 1:
         report["outcome"] = outcomes.pop()
     elif outcomes:
         # Together they are like one statement of which a part is permitted.
-        report["outcome"] = "restrict" if outcomes.intersection(PERMITTED) else "defer"
+        report["outcome"] = "restrict" if outcomes.intersection(PERMITTED_OUTCOMES) else "defer"
     return report
 
 
 def _is_already_recorded(client: NodeClient, version: _ExistingVersion) -> bool:
     """Whether a version is in lineage already, with the content that it has now."""
     content = version.content
-    known = client.verify_input(
+    response = client.verify_input(
         ReadRequest("", version.asset, content.digest, content.size, version.partition)
     )
-    if version.lake is not None and (earlier := version.lake.measure_for_legacy_record(known.media_type)):
+    if version.lake is not None and (earlier := version.lake.measure_for_legacy_record(response.media_type)):
         return _is_already_recorded(client, replace(version, content=earlier, lake=None))
-    return known.admitted and not known.unrecorded_in and (known.bound or content is UNBOUND)
+    return response.admitted and not response.unrecorded_in and (response.bound or content is UNBOUND)
 
 
 def _group_by_purpose(
-    versions: Iterable[_ExistingVersion], wish: AdoptionOptions, options: GateOptions | None
+    versions: Iterable[_ExistingVersion], adoption: AdoptionOptions, options: GateOptions | None
 ) -> dict[str, list[_ExistingVersion]]:
     """The versions by the purpose of their assets. A statement has one purpose."""
     groups: dict[str, list[_ExistingVersion]] = {}
     for version in versions:
         purpose = options.purpose.resolve([version.asset]) if options is not None else ""
-        groups.setdefault(wish.purpose or purpose, []).append(version)
+        groups.setdefault(adoption.purpose or purpose, []).append(version)
     return groups
 
 
@@ -211,45 +213,51 @@ def _iter_candidates(
     data: Mapping[str, Any],
     governed: GovernedAssets | None,
     client: NodeClient,
-    say: Callable[[str], None],
+    report_progress: Callable[[str], None],
 ) -> Iterator[_ExistingVersion | SkippedAsset]:
     """Yield each version that a selection names, or why an asset has none."""
     graph = definitions.resolve_asset_graph()
-    chosen = {key for _, named in iter_asset_selections(graph, select) for key in named}
+    selected = {key for _, selected_keys in iter_asset_selections(graph, select) for key in selected_keys}
     # Dagster's selections leave out the external assets that the selected ones read.
-    external = {parent for key in chosen for parent in graph.get(key).parent_keys} & graph.external_asset_keys
-    keys = sorted(chosen | external)
+    external = {
+        parent for key in selected for parent in graph.get(key).parent_keys
+    } & graph.external_asset_keys
+    keys = sorted(selected | external)
     with (
         open_project_instance() as instance,
-        AssetLoader(graph, instance, _measure_managed_content) as finder,
+        AssetLoader(graph, instance, _measure_managed_content) as loader,
     ):
         for number, key in enumerate(keys, 1):
-            shown, node = key.to_user_string(), graph.get(key)
+            display_name, node = key.to_user_string(), graph.get(key)
             if ASSET_KEY in node.metadata:
-                why = "it belongs to a partner, who provides its lineage"
-                yield SkippedAsset(asset=shown, partitions=0, why=why)
+                reason = "it belongs to a partner, who provides its lineage"
+                yield SkippedAsset(asset=display_name, partitions=0, why=reason)
                 continue
             if governed is not None and governed.are_all_in_audit_mode([get_asset_id(key, node.metadata)]):
-                why = (
+                reason = (
                     "It is in audit mode. To enforce its policy first, run: comity audit-mode end"
-                    f" {quote_asset_for_shell(shown)}"
+                    f" {quote_asset_for_shell(display_name)}"
                 )
-                yield SkippedAsset(asset=shown, partitions=0, why=why)
+                yield SkippedAsset(asset=display_name, partitions=0, why=reason)
                 continue
-            say(f"inspecting {shown} ({number} of {len(keys)})")
-            place = find_declared_location("/".join(key.path), node.metadata, data)
+            report_progress(f"inspecting {display_name} ({number} of {len(keys)})")
+            data_location = find_declared_location("/".join(key.path), node.metadata, data)
             name, notes = get_asset_id(key, node.metadata), build_column_annotations(node.metadata)
-            table = DeclaredTable(definitions, node, place) if isinstance(place, Table) else None
+            table = (
+                DeclaredTable(definitions, node, data_location) if isinstance(data_location, Table) else None
+            )
             if table is not None and not table.contains_asset_data():
-                table = place = None
-            content_of: Callable[[str], MeasuredVersion | LakePartition] = partial(
-                _measure_partition, finder, node.assets_def, key, place
+                table = data_location = None
+            measure_partition: Callable[[str], MeasuredVersion | LakePartition] = partial(
+                _measure_partition, loader, node.assets_def, key, data_location
             )
             if table is not None:
-                content_of = partial(table.probe_partition, partial(_fetch_recorded_media_type, client, name))
+                measure_partition = partial(
+                    table.probe_partition, partial(_fetch_recorded_media_type, client, name)
+                )
             partitions = _list_partitions_to_adopt(node.partitions_def, key, instance)
             for candidate in _iter_existing_versions(
-                name, shown, partitions, content_of, is_made_here=not node.is_external
+                name, display_name, partitions, measure_partition, is_materializable=not node.is_external
             ):
                 yield (
                     replace(candidate, notes=notes, table=table)
@@ -275,69 +283,72 @@ def _list_partitions_to_adopt(
 
 
 def _measure_partition(
-    finder: AssetLoader,
+    loader: AssetLoader,
     assets: dg.AssetsDefinition,
     key: dg.AssetKey,
-    place: DataLocation | None,
+    data_location: DataLocation | None,
     partition: str,
 ) -> MeasuredVersion | LakePartition:
     """The content in the declared place, or else as the IO manager keeps it. `UNBOUND` if there is no value."""
-    if place is not None:
-        return measure_declared_location(place, partition)[0]
+    if data_location is not None:
+        return measure_declared_location(data_location, partition)[0]
     if assets.is_materializable:
         output = assets.node_def.output_def_named(assets.get_output_name_for_asset_key(key))
         if output.dagster_type.is_nothing:
             return UNBOUND
-    return cast("MeasuredVersion", finder.load_asset_value(key, partition_key=partition or None))
+    return cast("MeasuredVersion", loader.load_asset_value(key, partition_key=partition or None))
 
 
 def _iter_existing_versions(
     name: str,
-    shown: str,
+    display_name: str,
     partitions: Sequence[str],
-    content_of: Callable[[str], MeasuredVersion | LakePartition],
+    measure_partition: Callable[[str], MeasuredVersion | LakePartition],
     *,
-    is_made_here: bool,
+    is_materializable: bool,
 ) -> Iterator[_ExistingVersion | SkippedAsset]:
     """Yield the version of each partition that has data, then one entry for all that have none.
 
     An error while reading means that there are no data if the project makes the asset. An external asset then gets
     a version without a digest.
     """
-    missing, why = 0, ""
+    missing, reason = 0, ""
     for partition in partitions:
         try:
-            content = content_of(partition)
+            content = measure_partition(partition)
         except UnhashableError:
             content = UNBOUND
         except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
-            if is_made_here:
-                missing, why = missing + 1, f"no data was found: {type(exc).__name__}: {exc}"[:WHY_CHARS]
+            if is_materializable:
+                missing, reason = (
+                    missing + 1,
+                    f"no data was found: {type(exc).__name__}: {exc}"[:REASON_CHARS_MAX],
+                )
                 continue
             content = UNBOUND
         lake, content = (content, content.content) if isinstance(content, LakePartition) else (None, content)
         if partition and content.bound_by == "table" and not content.rows:
-            missing, why = missing + 1, "the table contains no rows for the partition"
+            missing, reason = missing + 1, "the table contains no rows for the partition"
             continue
         yield _ExistingVersion(name, partition, content, lake=lake)
     if missing:
-        yield SkippedAsset(asset=shown, partitions=missing, why=why)
+        yield SkippedAsset(asset=display_name, partitions=missing, why=reason)
 
 
 def _record_permitted_versions(
-    course: StepLifecycle, versions: Sequence[_ExistingVersion], report: AdoptionReport
+    lifecycle: StepLifecycle, versions: Sequence[_ExistingVersion], report: AdoptionReport
 ) -> None:
     """Record what the permit allows, and say in the report what became of each asset."""
-    answer = course.answer
-    report["outcome"], report["intent"] = answer.outcome, answer.intent
-    report["causes"] += msgspec.to_builtins(list(answer.causes))
-    report["needs"] += msgspec.to_builtins(list(answer.needs))
+    response = lifecycle.response
+    report["outcome"], report["intent"] = response.outcome, response.intent
+    report["causes"] += msgspec.to_builtins(list(response.causes))
+    report["needs"] += msgspec.to_builtins(list(response.needs))
     outputs: list[PermittedOutput] = []
     contents: dict[str, dict[AssetPartition, MeasuredVersion]] = {}
     refused: dict[str, list[str]] = {}
     for version in versions:
         try:
-            output, content = _require_adoptable(course, version)
+            output, content = _require_adoptable(lifecycle, version)
         except _NotAdoptableError as exc:
             refused.setdefault(version.asset, []).append(str(exc))
         else:
@@ -346,20 +357,27 @@ def _record_permitted_versions(
                 content
             )
     if outputs:
-        course.start(outputs, has_read=False)
+        lifecycle.start(outputs, has_read=False)
     for version in versions:
         # Its rows are compared with keys and lists, which the node gives at the start.
-        by_slot, slot = contents.get(version.asset, {}), AssetPartition((version.asset,), version.partition)
+        by_partition, slot = (
+            contents.get(version.asset, {}),
+            AssetPartition((version.asset,), version.partition),
+        )
         try:
-            if version.lake is not None and slot in by_slot:
-                by_slot[slot] = version.lake.check_for_adoption(course, version.asset, version.partition)
+            if version.lake is not None and slot in by_partition:
+                by_partition[slot] = version.lake.check_for_adoption(
+                    lifecycle, version.asset, version.partition
+                )
         except UnwritableError as exc:
-            del by_slot[slot]
+            del by_partition[slot]
             refused.setdefault(version.asset, []).append(str(exc))
-    for asset, by_slot in filter(lambda pair: pair[1], contents.items()):
-        course.record_existing_data(by_slot)
-        bound = all(content.bound_by != "nothing" for content in by_slot.values())
-        entry = AdoptedAsset(asset=asset, partitions=len(by_slot), content="bound" if bound else "not bound")
+    for asset, by_partition in filter(lambda pair: pair[1], contents.items()):
+        lifecycle.record_existing_data(by_partition)
+        bound = all(content.bound_by != "nothing" for content in by_partition.values())
+        entry = AdoptedAsset(
+            asset=asset, partitions=len(by_partition), content="bound" if bound else "not bound"
+        )
         report["adopted"].append(entry)
     report["left_out"] += [
         SkippedAsset(asset=asset, partitions=len(reasons), why=reasons[0])
@@ -372,20 +390,20 @@ class _NotAdoptableError(Exception):
 
 
 def _require_adoptable(
-    course: StepLifecycle, version: _ExistingVersion
+    lifecycle: StepLifecycle, version: _ExistingVersion
 ) -> tuple[PermittedOutput, MeasuredVersion]:
     """The permit of a version, and its content with the columns as its record names them.
 
     Raises `_NotAdoptableError` if the version is not permitted, is sealed, exceeds its permit, or lacks a digest that
     the node needs. The caller checks the rows of a lake table later.
     """
-    answer, output = course.answer, course.find_output(version.asset, version.partition)
-    if answer.outcome == "ungoverned":
+    response, output = lifecycle.response, lifecycle.find_output(version.asset, version.partition)
+    if response.outcome == "ungoverned":
         raise _NotAdoptableError("no policy covers it")
-    if output is None or output.mode not in PERMITTED:
+    if output is None or output.mode not in PERMITTED_OUTCOMES:
         reasons = next(
-            (entry for entry in answer.left_out if AssetName.from_id(entry.asset).path == version.asset),
-            answer,
+            (entry for entry in response.left_out if AssetName.from_id(entry.asset).path == version.asset),
+            response,
         )
         raise _NotAdoptableError(format_reasons(reasons.causes or reasons.needs))
     if version.content.seal:
@@ -404,11 +422,11 @@ def _require_adoptable(
             raise _NotAdoptableError(str(exc)) from exc
     try:
         columns = require_within_permit(
-            TableToCheck(version.content.columns, folded=any_case, what="The table"), output
+            TableToCheck(version.content.columns, fold_name=fold_case, what="The table"), output
         )
     except UnwritableError as exc:
         raise _NotAdoptableError(f"{exc.problem} Materialize the asset again.") from exc
-    if version.content is UNBOUND and not answer.records_unbound:
+    if version.content is UNBOUND and not response.records_unbound:
         raise _NotAdoptableError(
             "Comity cannot find the asset's data. Specify its location in the `comity/data` metadata."
         )

@@ -21,11 +21,11 @@ import dagster as dg
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, get_code_location_name
 from comity.protocol.errors import ConfigError
 
-OUTCOME: Final = "ungoverned test"
+UNGOVERNED_OUTCOME: Final = "ungoverned test"
 """The value of `comity/outcome` in the metadata of an asset that a test has made."""
-_SAID: Final = "runs UNGOVERNED in test mode. No node is contacted, and nothing is recorded."
+_UNGOVERNED_MESSAGE: Final = "runs UNGOVERNED in test mode. No node is contacted, and nothing is recorded."
 
-_folders: list[Path] = []
+_test_folders: list[Path] = []
 """The folder for the tables of each test that runs, the innermost last."""
 
 
@@ -37,11 +37,11 @@ def ungoverned_tests() -> Generator[None]:
     that directory.
     """
     with tempfile.TemporaryDirectory(prefix="comity-tests-") as folder:
-        _folders.append(Path(folder))
+        _test_folders.append(Path(folder))
         try:
             yield
         finally:
-            _folders.remove(Path(folder))
+            _test_folders.remove(Path(folder))
 
 
 def is_in_test_mode(context: StepExecutionContext | None = None) -> bool:
@@ -53,29 +53,29 @@ def is_in_test_mode(context: StepExecutionContext | None = None) -> bool:
     Raises:
         ConfigError: Dagster's webserver or daemon has launched the run of that step, so it is no test.
     """
-    if _folders and context is not None and get_code_location_name(context.dagster_run):
+    if _test_folders and context is not None and get_code_location_name(context.dagster_run):
         raise ConfigError(
             "ungoverned_tests() is active in a run launched by the Dagster webserver or daemon. It is"
             " intended only for tests, so remove it from the code location."
         )
-    return bool(_folders)
+    return bool(_test_folders)
 
 
 def resolve_storage_path(path: str) -> Path:
     """The place of an IO manager's files: in a test, the same path within the test's temporary folder."""
-    if not _folders:
+    if not _test_folders:
         return Path(path)
-    place = _folders[-1] / Path(path).absolute().resolve().relative_to("/")
-    place.parent.mkdir(parents=True, exist_ok=True)
-    return place
+    test_path = _test_folders[-1] / Path(path).absolute().resolve().relative_to("/")
+    test_path.parent.mkdir(parents=True, exist_ok=True)
+    return test_path
 
 
 def log_ungoverned_step(context: StepExecutionContext) -> None:
     """Say in a run's log, and in the metadata of what the step makes, that nothing was decided."""
-    context.log.warning("Comity: Step %s %s", context.step.key, _SAID)
+    context.log.warning("Comity: Step %s %s", context.step.key, _UNGOVERNED_MESSAGE)
     for output in context.step.step_outputs:
         if output.properties.asset_key is not None:
-            metadata = {"comity/outcome": dg.MetadataValue.text(OUTCOME)}
+            metadata = {"comity/outcome": dg.MetadataValue.text(UNGOVERNED_OUTCOME)}
             context.add_output_metadata(metadata, output_name=output.name)
 
 
@@ -94,10 +94,11 @@ def pytest_unconfigure() -> None:
 
 
 def pytest_report_header() -> str:
-    return f"comity: every governed step {_SAID}"
+    return f"comity: every governed step {_UNGOVERNED_MESSAGE}"
 
 
 # Aliases for the names in earlier releases.
 in_test = is_in_test_mode
 place_of = resolve_storage_path
 say_ungoverned = log_ungoverned_step
+OUTCOME = UNGOVERNED_OUTCOME

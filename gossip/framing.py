@@ -22,13 +22,13 @@ LENGTH_BYTES: Final = 4
 ENVELOPE_BYTES_MAX: Final = 17
 """Array head, version, kind, an integer of nine bytes, and the five bytes before a long byte string."""
 
-_FIELDS: Final = 4
+_FIELD_COUNT: Final = 4
 _LONG_BYTES_MIN: Final = 65_536
-"""MessagePack writes a byte string of this length or more as `_LONG_MARK`, a length of four bytes, and the bytes.
+"""MessagePack writes a byte string of this length or more as `_BIN32_MARKER`, a length of four bytes, and the bytes.
 Such a payload bypasses the encoder and the decoder, which would copy it several times."""
-_LONG_MARK: Final = b"\xc6"
-_EMPTY: Final = pack(b"")
-_ID_AT: Final = 3
+_BIN32_MARKER: Final = b"\xc6"
+_PACKED_EMPTY_BYTES: Final = pack(b"")
+_ID_OFFSET: Final = 3
 _ID_BYTES: Final = {0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
 """The length of a request id by its first byte. Smaller ids take one byte."""
 
@@ -67,15 +67,17 @@ def encode_frame(frame: Frame) -> bytes:
             f"the payload is {len(frame.payload)} bytes, but the limit is {FRAME_BYTES_MAX}"
         )
     if len(frame.payload) >= _LONG_BYTES_MIN:
-        head = pack([FRAME_VERSION, int(frame.kind), frame.request_id, b""]).removesuffix(_EMPTY)
-        head += _encode_bin32_header(len(frame.payload))
-        return (len(head) + len(frame.payload)).to_bytes(LENGTH_BYTES, "big") + head + frame.payload
+        header = pack([FRAME_VERSION, int(frame.kind), frame.request_id, b""]).removesuffix(
+            _PACKED_EMPTY_BYTES
+        )
+        header += _encode_bin32_header(len(frame.payload))
+        return (len(header) + len(frame.payload)).to_bytes(LENGTH_BYTES, "big") + header + frame.payload
     body = pack([FRAME_VERSION, int(frame.kind), frame.request_id, frame.payload])
     return len(body).to_bytes(LENGTH_BYTES, "big") + body
 
 
 def _encode_bin32_header(payload_bytes: int) -> bytes:
-    return _LONG_MARK + payload_bytes.to_bytes(LENGTH_BYTES, "big")
+    return _BIN32_MARKER + payload_bytes.to_bytes(LENGTH_BYTES, "big")
 
 
 class FrameReader:
@@ -88,7 +90,7 @@ class FrameReader:
     def __init__(self, payload_bytes_max: int = FRAME_BYTES_MAX) -> None:
         self._body_max = payload_bytes_max + ENVELOPE_BYTES_MAX
         self._payload_max = payload_bytes_max
-        self._rest = bytearray()
+        self._buffer = bytearray()
         self._broken = False
 
     def feed(self, data: bytes) -> list[Frame]:
@@ -104,13 +106,13 @@ class FrameReader:
         start = 0
         view = memoryview(data)
         try:
-            if self._rest:
-                self._rest += data
+            if self._buffer:
+                self._buffer += data
                 # Most reads end at the end of a frame. Only a frame in pieces is collected here.
-                arrived = len(self._rest) - LENGTH_BYTES
-                if arrived < 0 or arrived < self._read_frame_length(self._rest, 0):
+                received_bytes = len(self._buffer) - LENGTH_BYTES
+                if received_bytes < 0 or received_bytes < self._read_frame_length(self._buffer, 0):
                     return []
-                view, self._rest = memoryview(self._rest), bytearray()
+                view, self._buffer = memoryview(self._buffer), bytearray()
             while len(view) - start >= LENGTH_BYTES:
                 body = start + LENGTH_BYTES
                 end = body + self._read_frame_length(view, start)
@@ -123,7 +125,7 @@ class FrameReader:
         except DecodeError:
             self._broken = True
             raise
-        self._rest += view[start:]
+        self._buffer += view[start:]
         return frames
 
     def _read_frame_length(self, data: memoryview | bytearray, start: int) -> int:
@@ -136,18 +138,18 @@ class FrameReader:
         """The frame, with one copy of its payload. None unless the body ends with a long payload within the bound."""
         if len(body) < _LONG_BYTES_MIN:
             return None
-        head = _ID_AT + _ID_BYTES.get(body[_ID_AT], 1)
-        payload = body[head + len(_LONG_MARK) + LENGTH_BYTES :]
+        header = _ID_OFFSET + _ID_BYTES.get(body[_ID_OFFSET], 1)
+        payload = body[header + len(_BIN32_MARKER) + LENGTH_BYTES :]
         if not _LONG_BYTES_MIN <= len(payload) <= self._payload_max:
             return None
-        if bytes(body[head : -len(payload)]) != _encode_bin32_header(len(payload)):
+        if bytes(body[header : -len(payload)]) != _encode_bin32_header(len(payload)):
             return None
-        empty = self._decode_frame(bytes(body[:head]) + _EMPTY)
+        empty = self._decode_frame(bytes(body[:header]) + _PACKED_EMPTY_BYTES)
         return Frame(empty.kind, empty.request_id, bytes(payload))
 
     def _decode_frame(self, body: bytes) -> Frame:
         value = decode_value(body, self._body_max)
-        if type(value) is not list or len(value) != _FIELDS:
+        if type(value) is not list or len(value) != _FIELD_COUNT:
             raise DecodeError("a frame must be an array of four elements")
         version, kind, request_id, payload = value
         if type(version) is not int or version != FRAME_VERSION:

@@ -15,7 +15,7 @@ import trio
 from comity.gossip.transport import PeerName
 from comity.protocol.limits import NOTICES_PER_S
 
-HEARD_MAX: Final = 64
+UNREAD_MESSAGES_MAX: Final = 64
 """Messages that wait to be read. Further messages are dropped: they are hints, and the next pull brings the records."""
 BURST: Final = 8
 """Messages of one author that are accepted at once after an idle time."""
@@ -35,7 +35,7 @@ class Gossip(Protocol):
     def publish(self, payload: bytes) -> None:
         """Send a message to every node that can be reached, directly or through other nodes. Never waits.
 
-        If a node publishes more often than `interval_s` allows, other nodes can drop its messages.
+        If a node publishes more often than `compute_publish_interval_s` allows, other nodes can drop its messages.
 
         Raises:
             LocalProtocolError: the message is longer than `NOTICE_BYTES_MAX`.
@@ -71,36 +71,36 @@ class RateLimiter:
     def __init__(self, clock: Callable[[], float], burst: int = BURST) -> None:
         self._clock = clock
         self._burst = float(burst)
-        self._left: dict[str, tuple[float, float]] = {}
+        self._buckets: dict[str, tuple[float, float]] = {}
 
     def try_acquire(self, author: str, per_s: float) -> bool:
         """Whether one more message of this author is accepted now. If so, it is counted."""
         now = self._clock()
-        left, at = self._left.get(author, (self._burst, now))
-        left = min(self._burst, left + (now - at) * per_s)
-        taken = left >= 1
-        self._left[author] = (left - 1 if taken else left, now)
-        return taken
+        tokens, at = self._buckets.get(author, (self._burst, now))
+        tokens = min(self._burst, tokens + (now - at) * per_s)
+        acquired = tokens >= 1
+        self._buckets[author] = (tokens - 1 if acquired else tokens, now)
+        return acquired
 
 
 class GossipInbox:
     """The receiving side of the gossip port, which all adapters share."""
 
     def __init__(self) -> None:
-        self._sending: trio.MemorySendChannel[GossipMessage] | None = None
+        self._send_channel: trio.MemorySendChannel[GossipMessage] | None = None
         self.dropped = 0
 
     def subscribe_to_messages(self) -> trio.MemoryReceiveChannel[GossipMessage]:
-        if self._sending is not None:
-            self._sending.close()
-        self._sending, receiving = trio.open_memory_channel[GossipMessage](HEARD_MAX)
-        return receiving
+        if self._send_channel is not None:
+            self._send_channel.close()
+        self._send_channel, receive_channel = trio.open_memory_channel[GossipMessage](UNREAD_MESSAGES_MAX)
+        return receive_channel
 
     def deliver_message(self, author: PeerName, payload: bytes) -> None:
         """Pass a message to the listener. Drop it if there is no listener or too many messages wait."""
-        if self._sending is None:
+        if self._send_channel is None:
             return
         try:
-            self._sending.send_nowait(GossipMessage(author, payload))
+            self._send_channel.send_nowait(GossipMessage(author, payload))
         except (trio.WouldBlock, trio.BrokenResourceError):
             self.dropped += 1

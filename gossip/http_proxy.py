@@ -15,24 +15,26 @@ from comity.protocol.errors import TransportError
 TcpConnector: TypeAlias = Callable[[str, int], Awaitable[trio.SocketStream]]
 """Opens a connection to a host and a port. It raises `OSError` or `ProxyError`."""
 
-PROXY_S: Final = 9.0
+PROXY_TIMEOUT_S: Final = 9.0
 """Time limit for reaching a proxy and reading its answer. The handshake has the rest of a dial's 15 seconds."""
 HEAD_START_S: Final = 1.0
 """The time that a direct connection has before a proxy is tried as well. A firewall may drop it without an answer."""
-ANSWER_BYTES_MAX: Final = 8_192
+RESPONSE_HEADER_BYTES_MAX: Final = 8_192
 """The status line and the headers of a proxy's answer: the limit that web servers have for them."""
 
 _STATUS: Final = re.compile(rb"HTTP/1\.\d (\d{3})\b")
 _FIRST_BYTE: Final = b"\x13"
 """A node that accepts a connection begins with this byte: the length of `/multistream/1.0.0` and a newline."""
-_LOG_IN: Final = "the proxy username and password are missing or were rejected. Check the credentials"
-_MEANINGS: Final = {
+_CREDENTIALS_HINT: Final = (
+    "the proxy username and password are missing or were rejected. Check the credentials"
+)
+_STATUS_HINTS: Final = {
     200: (
         "no node responded through the tunnel. Check the address, and make sure that the proxy does not"
         " inspect this traffic"
     ),
-    401: _LOG_IN,
-    407: _LOG_IN,
+    401: _CREDENTIALS_HINT,
+    407: _CREDENTIALS_HINT,
     403: (
         "the proxy blocks this host or port. Ask its administrator to allow CONNECT requests to that"
         " destination"
@@ -52,21 +54,21 @@ async def open_proxy_tunnel(
     Raises:
         ProxyError: there is no tunnel.
     """
-    name, place = f"the proxy {_format_host_and_port(*proxy)}", _format_host_and_port(host, port)
+    name, destination = f"the proxy {_format_host_and_port(*proxy)}", _format_host_and_port(host, port)
     lines = [
-        f"CONNECT {place} HTTP/1.1",
-        f"Host: {place}",
+        f"CONNECT {destination} HTTP/1.1",
+        f"Host: {destination}",
         *(f"{key}: {text}" for key, text in headers.items()),
     ]
     stream, status = None, None
     try:
-        with trio.move_on_after(PROXY_S):
+        with trio.move_on_after(PROXY_TIMEOUT_S):
             stream = await trio.open_tcp_stream(*proxy)
             await stream.send_all("\r\n".join([*lines, "", ""]).encode())
             status = await _read_http_status(stream)
             if status == HTTPStatus.OK and await stream.socket.recv(1, socket.MSG_PEEK) == _FIRST_BYTE:
-                opened, stream = stream, None
-                return opened
+                tunnel_stream, stream = stream, None
+                return tunnel_stream
     except (OSError, UnicodeError, trio.BrokenResourceError):
         if status is None:
             raise ProxyError(
@@ -77,32 +79,34 @@ async def open_proxy_tunnel(
             stream.socket.close()
     if status is None:
         raise ProxyError(
-            f"{name} did not respond within {PROXY_S:g} s when connecting to {place}. Check the proxy and"
+            f"{name} did not respond within {PROXY_TIMEOUT_S:g} s when connecting to {destination}. Check the proxy and"
             " the destination"
         )
     if not status:
         raise ProxyError(f"{name} did not send an HTTP response. Check its address and port")
-    meaning = _MEANINGS.get(
+    hint = _STATUS_HINTS.get(
         status,
         "the proxy could not open a connection. Make sure that the remote node is running, and check the"
         " proxy's log",
     )
-    raise ProxyError(f"{name} returned status {status} when connecting to {place}: {meaning}")
+    raise ProxyError(f"{name} returned status {status} when connecting to {destination}: {hint}")
 
 
-async def connect_directly_or_via_proxy(proxied: TcpConnector, host: str, port: int) -> trio.SocketStream:
+async def connect_directly_or_via_proxy(
+    connect_via_proxy: TcpConnector, host: str, port: int
+) -> trio.SocketStream:
     """Connect directly, and also through a proxy if that fails or is slow. The first connection is taken.
 
     Raises:
         ProxyError: neither way gives a connection.
     """
-    opened: list[trio.SocketStream] = []
+    streams: list[trio.SocketStream] = []
     failed, problem = trio.Event(), "the proxy did not respond"
 
     async def try_connect(connect: TcpConnector) -> None:
         nonlocal problem
         try:
-            opened.append(await connect(host, port))
+            streams.append(await connect(host, port))
             nursery.cancel_scope.cancel()
         except OSError:
             failed.set()
@@ -110,28 +114,28 @@ async def connect_directly_or_via_proxy(proxied: TcpConnector, host: str, port: 
             problem = str(exc)
 
     # The proxy's own limit ends first, so that its error is known.
-    with trio.move_on_after(HEAD_START_S + PROXY_S + 0.5):
+    with trio.move_on_after(HEAD_START_S + PROXY_TIMEOUT_S + 0.5):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(try_connect, trio.open_tcp_stream)
             with trio.move_on_after(HEAD_START_S):
                 await failed.wait()
-            await try_connect(proxied)
-    for spare in opened[1:]:
+            await try_connect(connect_via_proxy)
+    for spare in streams[1:]:
         spare.socket.close()
-    if not opened:
+    if not streams:
         raise ProxyError(f"the direct connection failed, and {problem}")
-    return opened[0]
+    return streams[0]
 
 
 async def _read_http_status(stream: trio.SocketStream) -> int:
     """The status of an answer; 0 if it is not HTTP. It reads byte by byte, because the peer's data follow."""
-    head = b""
-    while not head.endswith((b"\n\r\n", b"\n\n")):
+    header = b""
+    while not header.endswith((b"\n\r\n", b"\n\n")):
         byte = await stream.receive_some(1)
-        head += byte
-        if not byte or len(head) > ANSWER_BYTES_MAX or not b"HTTP/".startswith(head[:5]):
+        header += byte
+        if not byte or len(header) > RESPONSE_HEADER_BYTES_MAX or not b"HTTP/".startswith(header[:5]):
             return 0
-    match = _STATUS.match(head)
+    match = _STATUS.match(header)
     return int(match[1]) if match else 0
 
 

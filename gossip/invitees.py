@@ -1,7 +1,7 @@
 """Defines the interface by which an invited newcomer (a guest) asks the inviter's node, before it is a member.
 
 The guest's transport key derives from the secret of the invitation. The handshake thus proves the secret, and the
-node keeps only the public key. `libp2p_guests` is the adapter.
+node keeps only the public key. `libp2p_invitees` is the adapter.
 
 Spec: docs/spec/peer.md.
 """
@@ -30,7 +30,7 @@ class InviteeRequestError(TransportError):
 
 
 class InviteeRequestSender(Protocol):
-    """Sends one request of a guest, and returns the answer. It raises `VisitError`."""
+    """Sends one request of a guest, and returns the answer. It raises `InviteeRequestError`."""
 
     async def __call__(self, payload: bytes, *, timeout_s: float) -> bytes: ...
 
@@ -40,7 +40,7 @@ class InviteeServer(Protocol):
 
     async def serve_invitee(
         self,
-        guest_key: bytes,
+        invitee_key: bytes,
         handler: InviteeHandler,
         via: PeerName | None = None,
         *,

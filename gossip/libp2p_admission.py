@@ -23,12 +23,12 @@ ENVELOPE_BYTES_MAX: Final = 512
 unknown fields are kept, so a forwarder could make a message longer."""
 FORWARDED_PER_S: Final = 2 * NOTICES_PER_S
 """Messages of one forwarder whose signature is verified per second: twice what all authors together may send, as
-`pace_taken` is for one author. An honest node forwards only messages that it accepted, which are no more."""
+`compute_accepted_message_rate` is for one author. An honest node forwards only messages that it accepted, which are no more."""
 FORWARDED_BURST: Final = 64
 """... and at once after an idle time: the `IDS_MAX` messages of one answer to us, and as many from the mesh."""
 
 
-SEEN_NS: Final = 120_000_000_000
+SEEN_TTL_NS: Final = 120_000_000_000
 """How long GossipSub remembers a message, in nanoseconds. The numbers of messages are nanoseconds, too."""
 
 
@@ -40,18 +40,18 @@ class PeerDirectory(Protocol):
 
 
 class MessageAdmission:
-    """The checks of a message, in this order: `well_formed`, `may_be_new`, `worth_verifying`, `at_pace`.
+    """The checks of a message, in this order: `is_well_formed`, `is_recent`, `try_acquire_forwarder_quota`, `try_acquire_author_quota`.
 
-    After `well_formed`, GossipSub drops messages that it has already seen. They are not counted against anybody: in
+    After `is_well_formed`, GossipSub drops messages that it has already seen. They are not counted against anybody: in
     normal work each message comes from several peers. `clock` gives monotonic seconds.
     """
 
     def __init__(self, topic: str, members: PeerDirectory, clock: Callable[[], float]) -> None:
         self._topic = topic
         self._members = members
-        self._forwarders = RateLimiter(clock, FORWARDED_BURST)
-        self._authors = RateLimiter(clock)
-        self._newest: dict[bytes, int] = {}
+        self._forwarder_limiter = RateLimiter(clock, FORWARDED_BURST)
+        self._author_limiter = RateLimiter(clock)
+        self._newest_sequence_numbers: dict[bytes, int] = {}
 
     def is_well_formed(self, msg: rpc_pb2.Message) -> bool:
         """Whether a message names a member as its author, has only our topic, and is within the bounds."""
@@ -69,16 +69,20 @@ class MessageAdmission:
 
     def try_acquire_forwarder_quota(self, forwarder: PeerId) -> bool:
         """Whether one more signature is verified for this forwarder now."""
-        return self._forwarders.try_acquire(str(forwarder), FORWARDED_PER_S)
+        return self._forwarder_limiter.try_acquire(str(forwarder), FORWARDED_PER_S)
 
     def is_recent(self, msg: rpc_pb2.Message) -> bool:
         """Whether a message is recent. An old one may be a repeat that GossipSub no longer remembers."""
-        return int.from_bytes(msg.seqno, "big") > self._newest.get(msg.from_id, 0) - SEEN_NS
+        return (
+            int.from_bytes(msg.seqno, "big") > self._newest_sequence_numbers.get(msg.from_id, 0) - SEEN_TTL_NS
+        )
 
     def try_acquire_author_quota(self, msg: rpc_pb2.Message) -> bool:
         """Whether one more message of this author is accepted now. Call it only if the signature is valid."""
-        self._newest[msg.from_id] = max(self._newest.get(msg.from_id, 0), int.from_bytes(msg.seqno, "big"))
+        self._newest_sequence_numbers[msg.from_id] = max(
+            self._newest_sequence_numbers.get(msg.from_id, 0), int.from_bytes(msg.seqno, "big")
+        )
         author = self._members.get_peer_name(PeerId(msg.from_id))
-        return author is not None and self._authors.try_acquire(
+        return author is not None and self._author_limiter.try_acquire(
             author, compute_accepted_message_rate(self._members.count_nodes())
         )

@@ -13,11 +13,11 @@ from libp2p.abc import INetStream
 from libp2p.custom_types import StreamHandlerFn, TProtocol
 from libp2p.host.basic_host import BasicHost
 
-from comity.gossip.libp2p_host import HANDSHAKE_S, MembersSwarm, MuxedByteStream, PeerId
+from comity.gossip.libp2p_host import HANDSHAKE_TIMEOUT_S, MembersSwarm, MuxedByteStream, PeerId
 from comity.gossip.libp2p_relay import get_direct_connection, open_stream
 from comity.protocol.errors import TransportError
 
-NAMED_GOSSIP: Final = TProtocol("/comity/gossip/1.0.0")
+COALITION_GOSSIP_PROTOCOL: Final = TProtocol("/comity/gossip/1.0.0")
 """Streams that carry GossipSub after the id of their coalition."""
 ACCEPTED: Final = b"\x01"
 
@@ -25,9 +25,9 @@ ACCEPTED: Final = b"\x01"
 async def read_stream_header(pipe: MuxedByteStream, count: int) -> bytes:
     """The first bytes of a stream, after which its writer waits. There are fewer if the stream ends or stalls."""
     data = b""
-    with trio.move_on_after(HANDSHAKE_S):
-        while len(data) < count and (more := await pipe.read()):
-            data += more
+    with trio.move_on_after(HANDSHAKE_TIMEOUT_S):
+        while len(data) < count and (chunk := await pipe.read()):
+            data += chunk
     return data
 
 
@@ -84,9 +84,9 @@ class GossipHost:
         conn = get_direct_connection(self._swarm, peer_id) or next(
             iter(self._swarm.get_connections(peer_id)), None
         )
-        named = [NAMED_GOSSIP] if self._coalition is not None else []
-        stream = await open_stream(conn, [*named, *(protocols if self._is_first else ())])
-        if self._coalition is not None and stream.get_protocol() == NAMED_GOSSIP:
+        coalition_protocols = [COALITION_GOSSIP_PROTOCOL] if self._coalition is not None else []
+        stream = await open_stream(conn, [*coalition_protocols, *(protocols if self._is_first else ())])
+        if self._coalition is not None and stream.get_protocol() == COALITION_GOSSIP_PROTOCOL:
             await send_coalition_id(MuxedByteStream(stream), self._coalition)
             stream.set_protocol(protocols[0])
         return stream

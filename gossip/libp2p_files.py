@@ -19,9 +19,9 @@ from libp2p.custom_types import TProtocol
 
 from comity.gossip.libp2p_coalitions import ACCEPTED, read_stream_header
 from comity.gossip.libp2p_host import (
+    CHUNK_BYTES,
     LONG_READ_BYTES,
-    PIECE_BYTES,
-    SILENCE_S,
+    SILENCE_TIMEOUT_S,
     UNREAD_BYTES_MAX,
     WINDOW_BYTES,
     MuxedByteStream,
@@ -38,24 +38,24 @@ from comity.gossip.transport import (
 )
 from comity.protocol.errors import TransportError
 
-FILES: Final = TProtocol("/comity/files/1.0.0")
+FILES_PROTOCOL: Final = TProtocol("/comity/files/1.0.0")
 """Streams for files. They begin with the id of their coalition."""
-UNWILLING: Final = b"\x02"
+RELAY_REFUSES_FILES: Final = b"\x02"
 """The reply in place of `ACCEPTED` if the stream passes a relay that has not agreed to carry files."""
 QUEUE_S: Final = 0.5
 """The window is the data that has arrived in this time. So a vote waits about as long on a slow link."""
 WINDOW_BYTES_MIN: Final = 131_072
 """The narrowest window: two pieces, so that one can travel while the other is confirmed."""
-WRAPPING_BYTES: Final = 30
+FRAMING_OVERHEAD_BYTES: Final = 30
 """The bytes that yamux and Noise add to a piece. On a circuit, a shorter piece stays one frame."""
 ARRIVALS_MAX: Final = 1_024
 """Reads that are remembered for that time. A few dozen full reads already make the widest window."""
-FAR_S: Final = 0.02
+HIGH_LATENCY_S: Final = 0.02
 """From this round trip on, the window may grow twice as wide. On a shorter link, that would only delay votes."""
 POLL_S: Final = 0.002
 POLL_S_MAX: Final = 0.05
 """yamux has no event for a wider window. A writer pauses for an eighth of the time it has waited, between these two."""
-PROLONG_S: Final = 0.05
+DEADLINE_EXTENSION_INTERVAL_S: Final = 0.05
 """Arriving data moves the deadlines of the waiting requests at most so often."""
 
 
@@ -68,33 +68,33 @@ class PacedStream(MuxedByteStream):
 
     def __init__(self, stream: INetStream, on_data: Callable[[], None] = lambda: None) -> None:
         super().__init__(stream, LONG_READ_BYTES)
-        self._piece_bytes = PIECE_BYTES - (WRAPPING_BYTES if is_relayed(stream.muxed_conn) else 0)
+        self._chunk_bytes = CHUNK_BYTES - (FRAMING_OVERHEAD_BYTES if is_relayed(stream.muxed_conn) else 0)
         self._on_data = on_data
-        self._widest = WINDOW_BYTES
+        self._window_max = WINDOW_BYTES
         self._arrivals: deque[tuple[float, int]] = deque(maxlen=ARRIVALS_MAX)
-        self._total = 0
+        self._received_bytes = 0
 
     async def exchange_headers(self, data: bytes, count: int) -> bytes:
         """Begin the stream: write, and read a reply of `count` bytes. The round trip decides on the widest window."""
-        began = trio.current_time()
+        started_at = trio.current_time()
         await self.write(data)
         reply = await read_stream_header(self, count)
-        if trio.current_time() - began >= FAR_S:
-            self._widest = UNREAD_BYTES_MAX
+        if trio.current_time() - started_at >= HIGH_LATENCY_S:
+            self._window_max = UNREAD_BYTES_MAX
         return reply
 
     async def _replenish_receive_window(self, count: int) -> None:
         self._on_data()
         now = trio.current_time()
-        self._arrivals.append((now, self._total))
-        self._total += count
+        self._arrivals.append((now, self._received_bytes))
+        self._received_bytes += count
         while self._arrivals[0][0] < now - QUEUE_S:
             self._arrivals.popleft()
-        window = min(self._widest, max(WINDOW_BYTES_MIN, self._total - self._arrivals[0][1]))
+        window = min(self._window_max, max(WINDOW_BYTES_MIN, self._received_bytes - self._arrivals[0][1]))
         unread = len(self._muxed.conn.stream_buffers.get(self._muxed.stream_id, b""))
         credit = window - self._muxed.recv_window - unread
         if credit >= window // 4:
-            with trio.move_on_after(SILENCE_S, shield=True):
+            with trio.move_on_after(SILENCE_TIMEOUT_S, shield=True):
                 await self._send_window_credit(credit)
 
     async def write(self, data: bytes) -> None:
@@ -103,22 +103,22 @@ class PacedStream(MuxedByteStream):
             await self._wait_for_window()
             if start:
                 self._on_data()
-            piece = data[start : start + min(self._piece_bytes, self._muxed.send_window)]
+            chunk = data[start : start + min(self._chunk_bytes, self._muxed.send_window)]
             # A circuit cannot continue after a message that was encrypted, but not sent whole.
-            with trio.move_on_after(SILENCE_S, shield=True) as stalled:
-                await super().write(piece)
+            with trio.move_on_after(SILENCE_TIMEOUT_S, shield=True) as stalled:
+                await super().write(chunk)
             if stalled.cancelled_caught:
                 raise TransportError("the connection stalled while sending data")
-            start += len(piece)
+            start += len(chunk)
 
     async def _wait_for_window(self) -> None:
         """yamux itself would give up after five seconds."""
         await trio.lowlevel.checkpoint_if_cancelled()
-        began = trio.current_time()
+        started_at = trio.current_time()
         while self._muxed.send_window <= 0:
             if self._muxed.closed:
                 raise TransportError("the stream is closed")
-            await trio.sleep(min(POLL_S_MAX, max(POLL_S, (trio.current_time() - began) / 8)))
+            await trio.sleep(min(POLL_S_MAX, max(POLL_S, (trio.current_time() - started_at) / 8)))
 
 
 @dataclass
@@ -146,23 +146,23 @@ class FileRequestClient:
         nursery: trio.Nursery,
         route: Callable[[], Awaitable[tuple[INetConn | None, PeerName]]],
     ) -> None:
-        self._peer, self._coalition, self._bounds = peer, coalition, bounds
+        self._peer, self._coalition, self._limits = peer, coalition, bounds
         self._nursery, self._route = nursery, route
-        self._places = trio.Semaphore(FILE_REQUESTS_MAX)
+        self._in_flight_slots = trio.Semaphore(FILE_REQUESTS_MAX)
         self._streams: dict[bool, _FileStreamState] = {}
         self._timeouts: dict[trio.CancelScope, float] = {}
-        self._prolonged = -math.inf
+        self._deadlines_extended_at = -math.inf
 
     async def request(self, payload: bytes, timeout_s: float, *, relayed: bool) -> bytes:
         """Ask once. See `Transport.request_files`. A stream on a circuit stays beside a newer, direct stream."""
-        with trio.move_on_after(max(0.0, timeout_s)) as silence:
-            self._timeouts[silence] = timeout_s
+        with trio.move_on_after(max(0.0, timeout_s)) as idle_timeout:
+            self._timeouts[idle_timeout] = timeout_s
             try:
-                async with self._places:
+                async with self._in_flight_slots:
                     stream = await self._get_or_open_stream(relayed=relayed)
                     return await stream.request(payload, math.inf)
             finally:
-                del self._timeouts[silence]
+                del self._timeouts[idle_timeout]
         if not self._timeouts:
             while self._streams:
                 self._streams.popitem()[1].scope.cancel()
@@ -170,10 +170,10 @@ class FileRequestClient:
 
     def _extend_deadlines(self) -> None:
         now = trio.current_time()
-        if now >= self._prolonged + PROLONG_S:
-            self._prolonged = now
-            for silence, timeout_s in self._timeouts.items():
-                silence.deadline = now + PROLONG_S + timeout_s
+        if now >= self._deadlines_extended_at + DEADLINE_EXTENSION_INTERVAL_S:
+            self._deadlines_extended_at = now
+            for idle_timeout, timeout_s in self._timeouts.items():
+                idle_timeout.deadline = now + DEADLINE_EXTENSION_INTERVAL_S + timeout_s
 
     async def _get_or_open_stream(self, *, relayed: bool) -> RequestStream:
         if self._nursery.cancel_scope.cancel_called:
@@ -181,43 +181,43 @@ class FileRequestClient:
         if relayed not in self._streams:
             self._streams[relayed] = _FileStreamState(RequestError(RequestFailureReason.CLOSED, self._peer))
             self._nursery.start_soon(self._run_stream, self._streams[relayed])
-        opening = self._streams[relayed]
-        await opening.done.wait()
-        outcome = opening.outcome
+        stream_state = self._streams[relayed]
+        await stream_state.done.wait()
+        outcome = stream_state.outcome
         if isinstance(outcome, RequestError):
             raise RequestError(outcome.reason, self._peer, outcome.detail, relay=outcome.relay)
         return outcome
 
-    async def _run_stream(self, opening: _FileStreamState) -> None:
+    async def _run_stream(self, stream_state: _FileStreamState) -> None:
         """Open a stream, and carry requests until it ends. No single request can cancel this halfway."""
         pipe: PacedStream | None = None
         try:
             conn, relay = await self._route()
-            pipe = PacedStream(await open_stream(conn, [FILES]), self._extend_deadlines)
+            pipe = PacedStream(await open_stream(conn, [FILES_PROTOCOL]), self._extend_deadlines)
             await self._send_coalition_id(pipe, relay)
-            opening.outcome = stream = RequestStream(self._peer, pipe, self._bounds)
-            opening.done.set()
-            with opening.scope:
+            stream_state.outcome = stream = RequestStream(self._peer, pipe, self._limits)
+            stream_state.done.set()
+            with stream_state.scope:
                 await stream.run()
         except RequestError as exc:
-            opening.outcome = exc
+            stream_state.outcome = exc
         except UnknownProtocolError:
-            opening.outcome = RequestError(
+            stream_state.outcome = RequestError(
                 RequestFailureReason.UNSUPPORTED,
                 self._peer,
                 "the peer's version of Comity does not support file transfers",
             )
         except TransportError as exc:
-            opening.outcome = RequestError(RequestFailureReason.UNREACHABLE, self._peer, str(exc))
+            stream_state.outcome = RequestError(RequestFailureReason.UNREACHABLE, self._peer, str(exc))
         finally:
-            self._streams = {key: other for key, other in self._streams.items() if other is not opening}
-            opening.done.set()
+            self._streams = {key: other for key, other in self._streams.items() if other is not stream_state}
+            stream_state.done.set()
             if pipe is not None:
                 await pipe.reset_stream()
 
     async def _send_coalition_id(self, pipe: PacedStream, relay: PeerName) -> None:
         reply = await pipe.exchange_headers(self._coalition, len(ACCEPTED))
-        if reply == UNWILLING:
+        if reply == RELAY_REFUSES_FILES:
             raise RequestError(
                 RequestFailureReason.RELAY_UNWILLING, self._peer, "reported by the peer", relay=relay
             )

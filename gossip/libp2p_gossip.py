@@ -29,7 +29,7 @@ from libp2p.tools.anyio_service import background_trio_service
 from comity.gossip.gossip import GossipInbox, GossipMessage, RateLimiter, build_coalition_topic
 from comity.gossip.libp2p_admission import SEQUENCE_BYTES, MessageAdmission, PeerDirectory
 from comity.gossip.libp2p_coalitions import GossipHost
-from comity.gossip.libp2p_host import RESET_S, MembersSwarm, PeerId, translate_libp2p_errors
+from comity.gossip.libp2p_host import RESET_TIMEOUT_S, MembersSwarm, PeerId, translate_libp2p_errors
 from comity.protocol.errors import LocalProtocolError, TransportError
 from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICES_PER_S
 
@@ -42,19 +42,19 @@ RPC_BYTES_MAX: Final = 65_536
 """The longest message of one peer: a few notices, and the control of one topic."""
 CONTROLS_PER_S: Final = 10
 """Control messages of one peer that are read per second: a mesh of one topic needs one for each heartbeat."""
-PARTS_MAX: Final = 4
+CONTROL_ENTRIES_MAX: Final = 4
 """Parts of each sort in one control message that are read: a mesh of one topic needs one, and 64 kB hold thousands."""
 IDS_MAX: Final = 32
 """Messages that one control message can ask for, or make us ask for: the longest answer is half a megabyte. Further
 messages come with the next heartbeat, or by pull."""
-NAMED_MAX: Final = 8 * IDS_MAX
+ADVERTISED_IDS_MAX: Final = 8 * IDS_MAX
 """Ids that are read to find the messages that we lack. A peer names the messages of its last heartbeats: some 150 if
 all nodes publish as often as they may."""
 SUBSCRIPTIONS_MAX: Final = 4
-MEET_AGAIN_S: Final = 10.0
+PEER_RETRY_INTERVAL_S: Final = 10.0
 """How often a connected peer without a stream is tried again. libp2p itself gives up for good if a peer does not speak
 GossipSub at that moment."""
-AGAIN_S: Final = 5.0
+RESTART_DELAY_S: Final = 5.0
 """The pause before GossipSub is restarted after a failure."""
 
 _log = logging.getLogger(__name__)
@@ -71,11 +71,11 @@ class ConnectedPeerDirectory(PeerDirectory, Protocol):
 class GossipSettings:
     """The topic of a coalition, and the lowest number for a message of this process.
 
-    `first_number` must be greater than all numbers of this node's earlier processes, as the time in nanoseconds is.
+    `first_sequence_number` must be greater than all numbers of this node's earlier processes, as the time in nanoseconds is.
     """
 
     topic: str
-    first_number: int
+    first_sequence_number: int
 
 
 class OneTopicRouter(GossipSub):
@@ -96,25 +96,25 @@ class OneTopicRouter(GossipSub):
             eclipse_protection_enabled=False,
         )
         self._topic = topic
-        self._controls = RateLimiter(trio.current_time)
-        self._answers = RateLimiter(trio.current_time, IDS_MAX)
+        self._control_limiter = RateLimiter(trio.current_time)
+        self._response_limiter = RateLimiter(trio.current_time, IDS_MAX)
 
     async def handle_rpc(self, rpc: rpc_pb2.RPC, sender_peer_id: PeerId) -> None:
         """Handle the control messages for our topic, but only as many as a mesh needs.
 
         libp2p itself would store something for every topic that a peer names, and answer for every message id.
         """
-        if not self._controls.try_acquire(str(sender_peer_id), CONTROLS_PER_S):
+        if not self._control_limiter.try_acquire(str(sender_peer_id), CONTROLS_PER_S):
             return
         control = rpc.control
-        kept = rpc_pb2.RPC()
+        filtered = rpc_pb2.RPC()
         for ihave in self._filter_by_topic(control.ihave):
             ids = [
                 msg_id
-                for msg_id in _decode_distinct_ids(ihave.messageIDs[:NAMED_MAX])
+                for msg_id in _decode_distinct_ids(ihave.messageIDs[:ADVERTISED_IDS_MAX])
                 if not self._has_seen_message(msg_id)
             ]
-            kept.control.ihave.append(
+            filtered.control.ihave.append(
                 rpc_pb2.ControlIHave(topicID=self._topic, messageIDs=_encode_ids_as_hex(ids))
             )
         if control.iwant:
@@ -125,17 +125,21 @@ class OneTopicRouter(GossipSub):
                 if msg_id in self.mcache.msgs
             ]
             # Each id gets an answer that is a hundred times as long as the id.
-            ids = [msg_id for msg_id in ids if self._answers.try_acquire(str(sender_peer_id), NOTICES_PER_S)]
-            kept.control.iwant.append(rpc_pb2.ControlIWant(messageIDs=_encode_ids_as_hex(ids)))
-        kept.control.graft.extend(self._filter_by_topic(control.graft))
+            ids = [
+                msg_id
+                for msg_id in ids
+                if self._response_limiter.try_acquire(str(sender_peer_id), NOTICES_PER_S)
+            ]
+            filtered.control.iwant.append(rpc_pb2.ControlIWant(messageIDs=_encode_ids_as_hex(ids)))
+        filtered.control.graft.extend(self._filter_by_topic(control.graft))
         for prune in self._filter_by_topic(control.prune):
             # Leave out the peers in it: libp2p dials them, even if `do_px` is off.
-            kept.control.prune.append(rpc_pb2.ControlPrune(topicID=self._topic, backoff=prune.backoff))
-        await super().handle_rpc(kept, sender_peer_id)
+            filtered.control.prune.append(rpc_pb2.ControlPrune(topicID=self._topic, backoff=prune.backoff))
+        await super().handle_rpc(filtered, sender_peer_id)
 
-    def _filter_by_topic(self, parts: Sequence[ControlEntry]) -> list[ControlEntry]:
-        """The part about our topic, if it is among the first `PARTS_MAX`. Else empty."""
-        return [part for part in parts[:PARTS_MAX] if part.topicID == self._topic][:1]
+    def _filter_by_topic(self, entries: Sequence[ControlEntry]) -> list[ControlEntry]:
+        """The part about our topic, if it is among the first `CONTROL_ENTRIES_MAX`. Else empty."""
+        return [entry for entry in entries[:CONTROL_ENTRIES_MAX] if entry.topicID == self._topic][:1]
 
     def _has_seen_message(self, message: bytes) -> bool:
         return self.pubsub is not None and self.pubsub.seen_messages.has(message)
@@ -146,9 +150,9 @@ class OneTopicRouter(GossipSub):
         self.recent_message_deliveries.clear()
 
 
-def _decode_distinct_ids(spellings: Iterable[bytes]) -> list[bytes]:
+def _decode_distinct_ids(encoded_ids: Iterable[bytes]) -> list[bytes]:
     """The ids that a control message names, each once. One id can be written in many ways, of which hex is one."""
-    ids = (safe_bytes_from_hex(spelling) for spelling in spellings)
+    ids = (safe_bytes_from_hex(encoded_id) for encoded_id in encoded_ids)
     return list(dict.fromkeys(msg_id for msg_id in ids if msg_id is not None))
 
 
@@ -170,7 +174,7 @@ class OneTopicPubsub(Pubsub):
         admission: MessageAdmission,
         deliver: Callable[[PeerId, bytes], None],
     ) -> None:
-        before = tuple(swarm.notifees)
+        existing_notifees = tuple(swarm.notifees)
         super().__init__(
             host,
             router,
@@ -181,9 +185,9 @@ class OneTopicPubsub(Pubsub):
         )
         for notifee in tuple(swarm.notifees):
             # Otherwise every new connection would wait until pubsub handles it, even after pubsub has failed.
-            if notifee not in before:
+            if notifee not in existing_notifees:
                 swarm.remove_notifee(notifee)
-        self._next_number = next_number
+        self._next_sequence_number = next_number
         self._admission = admission
         self._deliver = deliver
         self._inbound: set[INetStream] = set()
@@ -211,7 +215,7 @@ class OneTopicPubsub(Pubsub):
         """End every stream. Otherwise peers would go on sending on streams that nobody reads."""
         for stream in (*self._inbound, *self.peers.values()):
             with (
-                trio.move_on_after(RESET_S, shield=True),
+                trio.move_on_after(RESET_TIMEOUT_S, shield=True),
                 contextlib.suppress(TransportError),
                 translate_libp2p_errors("stream error"),
             ):
@@ -223,7 +227,7 @@ class OneTopicPubsub(Pubsub):
         libp2p itself starts at the time in whole seconds and counts up. After a restart, other nodes would ignore a
         node that had sent more than one message per second.
         """
-        return self._next_number().to_bytes(SEQUENCE_BYTES, "big")
+        return self._next_sequence_number().to_bytes(SEQUENCE_BYTES, "big")
 
     async def push_msg(self, msg_forwarder: PeerId, msg: rpc_pb2.Message) -> None:
         """Accept a message, or drop it before anything is stored or verified.
@@ -273,19 +277,19 @@ class Libp2pGossip:
         self.host = host
         self._swarm = swarm
         self._topic = settings.topic
-        self._first_number = self._number = settings.first_number
-        self._began: float | None = None
+        self._first_sequence_number = self._sequence_number = settings.first_sequence_number
+        self._started_at: float | None = None
         self._members = members
-        self._listener = GossipInbox()
+        self._inbox = GossipInbox()
         self._admission = MessageAdmission(self._topic, members, trio.current_time)
         self._outgoing: bytes | None = None
         self._has_outgoing = trio.Event()
-        self._changed = trio.Event()
+        self._peers_changed = trio.Event()
         self.failures = 0
         self.running: OneTopicPubsub | None = None
 
     def subscribe_to_messages(self) -> trio.MemoryReceiveChannel[GossipMessage]:
-        return self._listener.subscribe_to_messages()
+        return self._inbox.subscribe_to_messages()
 
     def publish(self, payload: bytes) -> None:
         if len(payload) > NOTICE_BYTES_MAX:
@@ -298,7 +302,7 @@ class Libp2pGossip:
 
     def notify_peers_changed(self) -> None:
         """Compare the peers again, because one was connected or has gone."""
-        self._changed.set()
+        self._peers_changed.set()
 
     def build_coalition_settings(self, coalition: bytes) -> GossipSettings:
         """The settings for a further coalition of the node."""
@@ -307,9 +311,11 @@ class Libp2pGossip:
     def _allocate_sequence_number(self) -> int:
         """Nanoseconds since 1970, and greater than any number before, so that other nodes recognise old messages."""
         now = trio.current_time()
-        self._began = now if self._began is None else self._began
-        self._number = max(self._number + 1, self._first_number + int((now - self._began) * 1e9))
-        return self._number
+        self._started_at = now if self._started_at is None else self._started_at
+        self._sequence_number = max(
+            self._sequence_number + 1, self._first_sequence_number + int((now - self._started_at) * 1e9)
+        )
+        return self._sequence_number
 
     async def run(self) -> None:
         """Gossip until cancelled. If GossipSub fails, it is restarted, and nothing else fails with it."""
@@ -320,7 +326,7 @@ class Libp2pGossip:
             except TransportError as exc:
                 self.failures += 1
                 _log.warning("gossip_ended", extra={"detail": str(exc)})
-            await trio.sleep(AGAIN_S)
+            await trio.sleep(RESTART_DELAY_S)
 
     async def _run_gossipsub(self) -> None:
         router = OneTopicRouter(self._topic)
@@ -360,17 +366,17 @@ class Libp2pGossip:
     async def _sync_connected_peers(self, pubsub: OneTopicPubsub) -> None:
         """Tell pubsub which peers are connected, after every change."""
         while True:
-            self._changed = trio.Event()
+            self._peers_changed = trio.Event()
             connected = self._members.get_connected_peer_ids()
             for peer_id in tuple(pubsub.peers):
                 if peer_id not in connected:
                     pubsub.remove_disconnected_peer(peer_id)
             for peer_id in connected - frozenset(pubsub.peers):
                 pubsub.open_peer_stream(peer_id)
-            with trio.move_on_after(MEET_AGAIN_S):
-                await self._changed.wait()
+            with trio.move_on_after(PEER_RETRY_INTERVAL_S):
+                await self._peers_changed.wait()
 
     def _deliver_message(self, author: PeerId, payload: bytes) -> None:
         name = self._members.get_peer_name(author)
         if name is not None:
-            self._listener.deliver_message(name, payload)
+            self._inbox.deliver_message(name, payload)

@@ -79,9 +79,9 @@ _LISTEN_HINTS: Final = {
     ),
 }
 SEED_BYTES: Final = 32
-HANDSHAKE_S: Final = 5.0
+HANDSHAKE_TIMEOUT_S: Final = 5.0
 """For each step of connecting: reaching the socket, securing it, agreeing on a muxer, opening a stream."""
-DIAL_S: Final = 3 * HANDSHAKE_S
+DIAL_TIMEOUT_S: Final = 3 * HANDSHAKE_TIMEOUT_S
 """Time limit for dialling one address, from the socket to the muxer. libp2p limits only parts of it."""
 HANDSHAKE_BYTES_MAX: Final = {"noise": 1_536, "tls": 8_192}
 """Bytes that are read of an incoming handshake: over twice what it takes. More could be a huge key, or no end."""
@@ -98,19 +98,19 @@ STREAMS_PER_PEER_MAX: Final = 16
 """Streams that a peer may have open towards us: one that we answer, some that it is about to replace, and eight for
 guests. Each further coalition of this node adds three: for requests, gossip and files."""
 READ_BYTES: Final = 65_536
-PIECE_BYTES: Final = 65_507
+CHUNK_BYTES: Final = 65_507
 """The longest write whose yamux frame is one Noise message. A cancelled write then cuts no frame in two."""
-LONG_READ_BYTES: Final = 4 * PIECE_BYTES
+LONG_READ_BYTES: Final = 4 * CHUNK_BYTES
 """For sockets, circuits and files. Each read costs several turns of the event loop, whatever its length is."""
 WINDOW_BYTES: Final = 1_048_576
 """Bytes that a peer may send on a stream before we read them: enough for an ask with its records."""
 UNREAD_BYTES_MAX: Final = 2 * WINDOW_BYTES
 """A peer that sends a longer frame, or more unread bytes on one stream, has ignored the window and is disconnected."""
-SILENCE_S: Final = 20
+SILENCE_TIMEOUT_S: Final = 20
 """If the kernel of the other end answers nothing for this long, the connection is broken."""
-RESET_S: Final = 1.0
+RESET_TIMEOUT_S: Final = 1.0
 """Time limit for resetting a stream. A peer that does not read could delay it."""
-CLOSE_S: Final = 5.0
+CLOSE_TIMEOUT_S: Final = 5.0
 """Time limit for stopping. Connections that are still open then are abandoned."""
 
 _log = logging.getLogger(__name__)
@@ -136,22 +136,22 @@ class BufferedSocket(TrioTCPStream):
 
     def __init__(self, stream: trio.SocketStream) -> None:
         super().__init__(stream)
-        self._ahead = b""
-        self._taken = 0
-        self._ended = False
+        self._read_buffer = b""
+        self._read_offset = 0
+        self._at_eof = False
         self._unsent = bytearray()
         _set_keepalive(stream.socket)
 
     async def read(self, n: int | None = None) -> bytes:
-        if self._taken == len(self._ahead):
-            if self._ended:
+        if self._read_offset == len(self._read_buffer):
+            if self._at_eof:
                 raise ConnectionClosedError("read after the end of the stream", transport="tcp")
-            self._ahead = await super().read(LONG_READ_BYTES)
-            self._taken = 0
-            self._ended = not self._ahead
-        end = len(self._ahead) if n is None else self._taken + n
-        data = self._ahead[self._taken : end]
-        self._taken += len(data)
+            self._read_buffer = await super().read(LONG_READ_BYTES)
+            self._read_offset = 0
+            self._at_eof = not self._read_buffer
+        end = len(self._read_buffer) if n is None else self._read_offset + n
+        data = self._read_buffer[self._read_offset : end]
+        self._read_offset += len(data)
         return data
 
     async def write(self, data: bytes) -> None:
@@ -176,17 +176,17 @@ class InboundConnection(RawConnection):
 
     def __init__(self, stream: ReadWriteCloser, security: Security) -> None:
         super().__init__(stream, initiator=False)
-        self._left: float = HANDSHAKE_BYTES_MAX[security]
+        self._handshake_bytes_left: float = HANDSHAKE_BYTES_MAX[security]
 
     async def read(self, n: int | None = None) -> bytes:
         data = await super().read(n)
-        self._left -= len(data) + READ_COST_BYTES
-        if self._left < 0:
+        self._handshake_bytes_left -= len(data) + READ_COST_BYTES
+        if self._handshake_bytes_left < 0:
             raise ConnectionClosedError("the handshake is too long", transport="tcp")
         return data
 
     def remove_handshake_limit(self) -> None:
-        self._left = math.inf
+        self._handshake_bytes_left = math.inf
 
 
 class RateLimitedListener(TCPListener):
@@ -194,13 +194,13 @@ class RateLimitedListener(TCPListener):
 
     def __init__(self, handler: THandler, gate: HandshakeRateLimiter) -> None:
         super().__init__(handler)
-        self._gate = gate
+        self._handshake_limiter = gate
 
     async def listen(self, maddr: Multiaddr) -> None:
         kind, host, port = parse_address(str(maddr))
         family = socket.AF_INET if kind == "ip4" else socket.AF_INET6
-        both = kind == "ip6" and socket.has_dualstack_ipv6()
-        server = socket.create_server((host, port), family=family, backlog=BACKLOG, dualstack_ipv6=both)
+        dual_stack = kind == "ip6" and socket.has_dualstack_ipv6()
+        server = socket.create_server((host, port), family=family, backlog=BACKLOG, dualstack_ipv6=dual_stack)
         self.listeners.append(trio.SocketListener(trio.socket.from_stdlib_socket(server)))
         await self._spawn_background_task()
         if self._nursery is not None:
@@ -213,7 +213,7 @@ class RateLimitedListener(TCPListener):
             try:
                 for _ in range(ACCEPTS_MAX):
                     sock, address = server.accept()
-                    if self._gate.try_admit_connection(address[0]):
+                    if self._handshake_limiter.try_admit_connection(address[0]):
                         nursery.start_soon(self._serve_connection, sock)
                     else:
                         refused += 1
@@ -242,10 +242,10 @@ class BufferedTcpTransport(TCP):
 
     def __init__(self, connect: TcpConnector, gate: HandshakeRateLimiter) -> None:
         super().__init__()
-        self._connect, self._gate = connect, gate
+        self._connect, self._handshake_limiter = connect, gate
 
     def create_listener(self, handler_function: THandler) -> TCPListener:
-        return RateLimitedListener(handler_function, self._gate)
+        return RateLimitedListener(handler_function, self._handshake_limiter)
 
     async def dial(self, maddr: Multiaddr) -> IRawConnection:
         try:
@@ -309,7 +309,7 @@ class MembersSwarm(Swarm):
 
     def __init__(self, seed: bytes, security: Security, proxy: TcpConnector) -> None:
         self.security: Security = security
-        self._gate = HandshakeRateLimiter(trio.current_time)
+        self._handshake_limiter = HandshakeRateLimiter(trio.current_time)
         keys = create_new_key_pair(seed)
         peer_id = PeerId.from_pubkey(keys.public_key)
         store = StaticPeerStore()
@@ -318,7 +318,7 @@ class MembersSwarm(Swarm):
             peer_id,
             store,
             build_upgrader(keys, security),
-            [BufferedTcpTransport(proxy, self._gate)],
+            [BufferedTcpTransport(proxy, self._handshake_limiter)],
             # libp2p does not redial: the transport does.
             RetryConfig(max_retries=0),
             ConnectionConfig(
@@ -327,18 +327,18 @@ class MembersSwarm(Swarm):
                 min_connections=0,
                 low_watermark=0,
                 max_connections_per_peer=CONNECTIONS_PER_PEER_MAX,
-                inbound_upgrade_timeout=HANDSHAKE_S,
-                outbound_upgrade_timeout=HANDSHAKE_S,
-                inbound_stream_protocol_negotiation_timeout=HANDSHAKE_S,
-                outbound_stream_protocol_negotiation_timeout=HANDSHAKE_S,
+                inbound_upgrade_timeout=HANDSHAKE_TIMEOUT_S,
+                outbound_upgrade_timeout=HANDSHAKE_TIMEOUT_S,
+                inbound_stream_protocol_negotiation_timeout=HANDSHAKE_TIMEOUT_S,
+                outbound_stream_protocol_negotiation_timeout=HANDSHAKE_TIMEOUT_S,
             ),
         )
         self.auto_connector = NoAutoConnector(self)
         self.members: frozenset[PeerId] = frozenset()
-        self.guests: dict[PeerId, Callable[[ISecureConn], Awaitable[None]]] = {}
+        self.invitees: dict[PeerId, Callable[[ISecureConn], Awaitable[None]]] = {}
         self.coalitions = 1
         self.on_inbound: Callable[[PeerId], None] = lambda _peer: None
-        self.circuits_with: Callable[[PeerId], int] = lambda _peer: 0
+        self.count_circuit_streams: Callable[[PeerId], int] = lambda _peer: 0
         self._sockets: dict[PeerId, WeakSet[BufferedSocket]] = {}
         self._streams: dict[PeerId, int] = {}
 
@@ -354,20 +354,20 @@ class MembersSwarm(Swarm):
         # The address comes from the socket, because libp2p knows no address of a peer on IPv6.
         host = str(read_write_closer.stream.socket.getpeername()[0])
         raw = InboundConnection(BufferedSocket(read_write_closer.stream), self.security)
-        with trio.fail_after(HANDSHAKE_S):
+        with trio.fail_after(HANDSHAKE_TIMEOUT_S):
             secured = await self.upgrader.upgrade_security(raw, False)
             peer_id = secured.get_remote_peer()
-            is_guest = peer_id in self.guests and peer_id not in self.members
+            is_invitee = peer_id in self.invitees and peer_id not in self.members
             # A stranger gets a muxer and is then refused. That tells it that the node is there.
-            muxed = None if is_guest else await self.upgrader.upgrade_connection(secured, peer_id)
+            muxed = None if is_invitee else await self.upgrader.upgrade_connection(secured, peer_id)
         raw.remove_handshake_limit()
         if isinstance(muxed, Yamux):
             await self.add_conn(muxed, "inbound")
             self._track_socket(peer_id, raw)
-            self._gate.record_member_address(host)
+            self._handshake_limiter.record_member_address(host)
             await muxed.event_closed.wait()
         else:
-            await self.guests[peer_id](secured)
+            await self.invitees[peer_id](secured)
 
     async def upgrade_outbound_raw_conn(
         self, raw_conn: IRawConnection, peer_id: PeerId, pre_scope: object = None
@@ -401,7 +401,7 @@ class MembersSwarm(Swarm):
         async def handle_stream_safely(stream: INetStream) -> None:
             peer_id = stream.muxed_conn.peer_id
             open_streams = self._streams.get(peer_id, 0)
-            allowed = STREAMS_PER_PEER_MAX + 3 * (self.coalitions - 1) + self.circuits_with(peer_id)
+            allowed = STREAMS_PER_PEER_MAX + 3 * (self.coalitions - 1) + self.count_circuit_streams(peer_id)
             if peer_id not in self.members or open_streams >= allowed:
                 await stream.reset()
                 return
@@ -411,7 +411,7 @@ class MembersSwarm(Swarm):
                     await stream_handler(stream)
             except TransportError as exc:
                 _log.debug("stream_failed", extra={"detail": str(exc)})
-                with trio.move_on_after(RESET_S):
+                with trio.move_on_after(RESET_TIMEOUT_S):
                     await stream.reset()
             finally:
                 self._streams[peer_id] -= 1
@@ -476,7 +476,7 @@ class MuxedByteStream:
             raise LocalProtocolError("the stream is not a yamux stream")
         self._stream = stream
         self._muxed = muxed
-        self._read, self._read_bytes = 0, read_bytes
+        self._uncredited_bytes, self._read_bytes = 0, read_bytes
 
     async def widen_receive_window(self) -> None:
         """Let the peer send `WINDOW_BYTES` ahead. Until then it is yamux's 256 KiB.
@@ -513,17 +513,17 @@ class MuxedByteStream:
             return False
         if self._muxed.send_closed:
             return False
-        return 0 < len(data) <= min(PIECE_BYTES, self._muxed.send_window)
+        return 0 < len(data) <= min(CHUNK_BYTES, self._muxed.send_window)
 
     async def reset_stream(self) -> None:
-        """End the stream in both directions. Never fails, and takes no longer than `RESET_S`."""
-        with trio.move_on_after(RESET_S, shield=True):
+        """End the stream in both directions. Never fails, and takes no longer than `RESET_TIMEOUT_S`."""
+        with trio.move_on_after(RESET_TIMEOUT_S, shield=True):
             await self._stream.reset()
 
     async def _replenish_receive_window(self, count: int) -> None:
-        self._read += count
-        if self._read >= WINDOW_BYTES // 2:
-            credit, self._read = self._read, 0
+        self._uncredited_bytes += count
+        if self._uncredited_bytes >= WINDOW_BYTES // 2:
+            credit, self._uncredited_bytes = self._uncredited_bytes, 0
             await self._send_window_credit(credit)
 
     async def _send_window_credit(self, count: int) -> None:
@@ -537,7 +537,9 @@ def build_upgrader(keys: KeyPair, security: Security) -> TransportUpgrader:
     if security == "tls":
         secure[TLS] = TLSTransport(keys)
     secure[NOISE] = NoiseTransport(keys, noise_privkey=create_noise_key_pair().private_key)
-    return TransportUpgrader(dict(secure), {TProtocol(YAMUX): Yamux}, negotiate_timeout=int(HANDSHAKE_S))
+    return TransportUpgrader(
+        dict(secure), {TProtocol(YAMUX): Yamux}, negotiate_timeout=int(HANDSHAKE_TIMEOUT_S)
+    )
 
 
 def build_host(seed: bytes, security: Security, proxy: TcpConnector = trio.open_tcp_stream) -> BasicHost:
@@ -553,14 +555,14 @@ def build_host(seed: bytes, security: Security, proxy: TcpConnector = trio.open_
     if len(seed) != SEED_BYTES:
         raise ConfigError(f"The transport key seed must be {SEED_BYTES} bytes, got {len(seed)}.")
     swarm = MembersSwarm(seed, security, proxy)
-    before = tuple(swarm.notifees)
+    existing_notifees = tuple(swarm.notifees)
     host = BasicHost(swarm, disable_identify_address_discovery=True)
     # The epoch names the peers. So this host does not use identify, the protocol in which peers describe themselves.
     for protocol in host.get_mux().get_protocols():
         if protocol is not None:
             host.remove_stream_handler(protocol)
     for notifee in tuple(swarm.notifees):
-        if notifee not in before:
+        if notifee not in existing_notifees:
             swarm.remove_notifee(notifee)
     return host
 
@@ -584,16 +586,16 @@ async def run_host(host: BasicHost, swarm: MembersSwarm, listen: Sequence[str]) 
                     raise ConfigError(f"Cannot listen on one or more of these addresses: {', '.join(listen)}")
                 yield
             finally:
-                with trio.move_on_after(CLOSE_S, shield=True):
+                with trio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
                     swarm.force_disconnect_all_peers()
                     await host.close()
     except BaseExceptionGroup as group:
         # While libp2p stops, it starts the tasks of new connections in a nursery that is already closed.
-        late, rest = group.split(_is_closed_nursery_error)
-        if late is None:
+        closed_nursery_errors, other_errors = group.split(_is_closed_nursery_error)
+        if closed_nursery_errors is None:
             raise
-        if rest is not None:
-            raise rest from None
+        if other_errors is not None:
+            raise other_errors from None
 
 
 def derive_peer_id(transport_key: bytes) -> PeerId:
@@ -605,7 +607,7 @@ def derive_peer_id(transport_key: bytes) -> PeerId:
 
 
 @contextmanager
-def translate_libp2p_errors(what: str) -> Generator[None, None, None]:
+def translate_libp2p_errors(message_prefix: str) -> Generator[None, None, None]:
     """Translate errors of libp2p into `TransportError`. This is the only place that does so.
 
     libp2p raises ssl, key, value, runtime and other errors, and groups of them, even if only a peer has gone.
@@ -615,20 +617,20 @@ def translate_libp2p_errors(what: str) -> Generator[None, None, None]:
     except TransportError:
         raise
     except Exception as exc:
-        raise TransportError(f"{what}: {type(exc).__name__}: {exc}") from exc
+        raise TransportError(f"{message_prefix}: {type(exc).__name__}: {exc}") from exc
 
 
 @contextmanager
 def translate_dial_errors(address: str) -> Generator[None, None, None]:
-    """As `foreign_errors`, but a node with another key gives `OtherKeyError`, and a proxy `ProxyError`."""
+    """As `translate_libp2p_errors`, but a node with another key gives `PeerKeyMismatchError`, and a proxy `ProxyError`."""
     try:
         with translate_libp2p_errors(address):
             yield
     except TransportError as exc:
         if _find_exception_cause(exc, PeerIDMismatchesPubkey):
             raise PeerKeyMismatchError(str(exc)) from exc
-        if refusal := _find_exception_cause(exc, ProxyError):
-            raise ProxyError(str(refusal)) from None
+        if proxy_error := _find_exception_cause(exc, ProxyError):
+            raise ProxyError(str(proxy_error)) from None
         raise
 
 
@@ -649,10 +651,10 @@ def _set_keepalive(sock: trio.socket.SocketType) -> None:
     """
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in (
-        ("TCP_KEEPIDLE", SILENCE_S // 2),
-        ("TCP_KEEPINTVL", SILENCE_S // 4),
+        ("TCP_KEEPIDLE", SILENCE_TIMEOUT_S // 2),
+        ("TCP_KEEPINTVL", SILENCE_TIMEOUT_S // 4),
         ("TCP_KEEPCNT", 2),
-        ("TCP_USER_TIMEOUT", SILENCE_S * 1_000),
+        ("TCP_USER_TIMEOUT", SILENCE_TIMEOUT_S * 1_000),
     ):
         number = getattr(socket, option, None)
         if number is not None:

@@ -28,8 +28,8 @@ from comity.gossip.framing import LENGTH_BYTES
 from comity.gossip.http_proxy import ProxyError, TcpConnector
 from comity.gossip.invitees import InviteeHandler, InviteeRequestError, InviteeRequestSender
 from comity.gossip.libp2p_host import (
-    DIAL_S,
-    HANDSHAKE_S,
+    DIAL_TIMEOUT_S,
+    HANDSHAKE_TIMEOUT_S,
     BufferedSocket,
     InboundConnection,
     MembersSwarm,
@@ -47,19 +47,19 @@ from comity.gossip.transport import TRANSPORT_KEY_BYTES, ConnectionFault
 from comity.protocol.errors import ConfigError, TransportError
 from comity.protocol.limits import FRAME_BYTES_MAX
 
-GUEST: Final = TProtocol("/comity/guest/1.0.0")
+INVITEE_PROTOCOL: Final = TProtocol("/comity/guest/1.0.0")
 """The stream on which a relay brings a guest."""
-ADMIT: Final = TProtocol("/comity/admit/1.0.0")
+ADMIT_PROTOCOL: Final = TProtocol("/comity/admit/1.0.0")
 """The stream on which an inviter names a guest to a relay. The guest is admitted while the stream lasts."""
-WELCOME: Final = GUEST.encode() + b"\n"
+WELCOME: Final = INVITEE_PROTOCOL.encode() + b"\n"
 """The first message to a guest, and a relay's consent to admit one."""
-GUEST_TURNS_PER_S: Final = 40
+INVITEE_MESSAGES_PER_S: Final = 40
 """Messages of up to 64 KiB to and from one guest, over all its connections: 20 requests, or 2.6 MB, a second."""
-GUEST_CONNECTIONS_MAX: Final = 2
+INVITEE_CONNECTIONS_MAX: Final = 2
 """Connections of one guest, each with one request at a time. The newest are kept, because an older one may be dead."""
-GUESTS_PER_PEER_MAX: Final = 4
+INVITEES_PER_PEER_MAX: Final = 4
 """Guests that a node admits for one peer at once: one for each invitation that the peer has open."""
-ADMIT_AGAIN_S: Final = 1.0
+ADMIT_RETRY_DELAY_S: Final = 1.0
 """The pause before a relay is asked again. A guest that comes meanwhile is turned away."""
 
 _log = logging.getLogger(__name__)
@@ -71,19 +71,19 @@ class _SecuredConnection:
     def __init__(
         self, conn: ISecureConn, turn: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
     ) -> None:
-        self._conn, self._turn = conn, turn
+        self._conn, self._throttle = conn, turn
 
     async def read(self) -> bytes:
         with translate_libp2p_errors("the connection was closed"):
             data = await self._conn.read()
         if not data:
             raise TransportError("the connection was closed")
-        await self._turn()
+        await self._throttle()
         return data
 
     async def write(self, data: bytes) -> None:
         for start in range(0, len(data), MAX_PLAINTEXT_LENGTH):
-            await self._turn()
+            await self._throttle()
             with translate_libp2p_errors("the connection was closed"):
                 await self._conn.write(data[start : start + MAX_PLAINTEXT_LENGTH])
 
@@ -109,11 +109,11 @@ async def _serve_requests(handler: InviteeHandler, pipe: _SecuredConnection) -> 
         request = await _read_message(pipe)
         try:
             with trio.fail_after(HANDLER_S_MAX):
-                answer = await handler(request)
+                response = await handler(request)
         except Exception:  # noqa: BLE001  a handler's fault ends this connection, and no more
             _log.exception("handler_failed", extra={"peer": "an invitee"})
             return
-        await _send_message(pipe, answer)
+        await _send_message(pipe, response)
 
 
 class _InviteeConnections:
@@ -122,11 +122,11 @@ class _InviteeConnections:
     def __init__(self, serve: Callable[[_SecuredConnection], Awaitable[None]]) -> None:
         self._serve = serve
         self._scopes: list[trio.CancelScope] = []
-        self._turns = trio.Lock()
+        self._throttle_lock = trio.Lock()
 
     async def __call__(self, conn: ISecureConn) -> None:
         with trio.CancelScope() as scope, suppress(TransportError):
-            self.disconnect(keep=GUEST_CONNECTIONS_MAX - 1)
+            self.disconnect(keep=INVITEE_CONNECTIONS_MAX - 1)
             self._scopes.append(scope)
             try:
                 pipe = _SecuredConnection(conn, self._throttle_message)
@@ -140,8 +140,8 @@ class _InviteeConnections:
             self._scopes.pop(0).cancel()
 
     async def _throttle_message(self) -> None:
-        async with self._turns:
-            await trio.sleep(1 / GUEST_TURNS_PER_S)
+        async with self._throttle_lock:
+            await trio.sleep(1 / INVITEE_MESSAGES_PER_S)
 
 
 class Libp2pInviteeServer:
@@ -151,13 +151,13 @@ class Libp2pInviteeServer:
         self._swarm = swarm
         self._relays: list[PeerId] = []
         self._inviters: dict[PeerId, tuple[PeerId, trio.CancelScope]] = {}
-        host.set_stream_handler(ADMIT, self._handle_admit_stream)
-        host.set_stream_handler(GUEST, self._handle_relayed_invitee)
+        host.set_stream_handler(ADMIT_PROTOCOL, self._handle_admit_stream)
+        host.set_stream_handler(INVITEE_PROTOCOL, self._handle_relayed_invitee)
 
     async def serve_invitee(
         self, key: bytes, handler: InviteeHandler, via: PeerId | None, task_status: trio.TaskStatus[bool]
     ) -> None:
-        """See `Receiver.receive`."""
+        """See `InviteeServer.serve_invitee`."""
         with self._register_invitee(derive_peer_id(key), partial(_serve_requests, handler)):
             if via is None:
                 task_status.started(True)
@@ -167,7 +167,7 @@ class Libp2pInviteeServer:
             try:
                 while True:
                     with suppress(TransportError):
-                        stream = await open_stream(get_direct_connection(self._swarm, via), [ADMIT])
+                        stream = await open_stream(get_direct_connection(self._swarm, via), [ADMIT_PROTOCOL])
                         async with Circuit(stream).run_until_terminated() as pipe:
                             await pipe.write(key)
                             await _wait_for_welcome(pipe)
@@ -176,71 +176,73 @@ class Libp2pInviteeServer:
                             await pipe.read()
                     task_status.started(False)
                     task_status = trio.TASK_STATUS_IGNORED
-                    await trio.sleep(ADMIT_AGAIN_S)
+                    await trio.sleep(ADMIT_RETRY_DELAY_S)
             finally:
                 self._relays.remove(via)
 
     @contextmanager
     def _register_invitee(
-        self, guest_id: PeerId, serve: Callable[[_SecuredConnection], Awaitable[None]]
+        self, invitee_id: PeerId, serve: Callable[[_SecuredConnection], Awaitable[None]]
     ) -> Generator[None]:
-        guests = self._swarm.guests
-        guest = guests[guest_id] = _InviteeConnections(serve)
+        invitees = self._swarm.invitees
+        invitee = invitees[invitee_id] = _InviteeConnections(serve)
         try:
             yield
         finally:
-            guest.disconnect()
-            if guests.get(guest_id) is guest:
-                del guests[guest_id]
+            invitee.disconnect()
+            if invitees.get(invitee_id) is invitee:
+                del invitees[invitee_id]
 
     async def _handle_admit_stream(self, stream: INetStream) -> None:
         """Admit the guest that a peer names, while the stream lasts. The peer may replace only its own guests."""
         inviter = stream.muxed_conn.peer_id
         async with Circuit(stream).run_until_terminated() as pipe:
-            with trio.fail_after(HANDSHAKE_S):
-                guest_id = derive_peer_id(await read_exactly(pipe, TRANSPORT_KEY_BYTES))
-            its_guests = {guest: scope for guest, (peer, scope) in self._inviters.items() if peer == inviter}
-            if guest_id in its_guests:
-                its_guests[guest_id].cancel()
-            elif guest_id in self._swarm.guests or len(its_guests) >= GUESTS_PER_PEER_MAX:
+            with trio.fail_after(HANDSHAKE_TIMEOUT_S):
+                invitee_id = derive_peer_id(await read_exactly(pipe, TRANSPORT_KEY_BYTES))
+            inviter_invitees = {
+                invitee: scope for invitee, (peer, scope) in self._inviters.items() if peer == inviter
+            }
+            if invitee_id in inviter_invitees:
+                inviter_invitees[invitee_id].cancel()
+            elif invitee_id in self._swarm.invitees or len(inviter_invitees) >= INVITEES_PER_PEER_MAX:
                 return
             with (
                 trio.CancelScope() as scope,
-                self._register_invitee(guest_id, partial(self._relay_to_inviter, inviter)),
+                self._register_invitee(invitee_id, partial(self._relay_to_inviter, inviter)),
             ):
-                self._inviters[guest_id] = inviter, scope
+                self._inviters[invitee_id] = inviter, scope
                 try:
                     await pipe.write(WELCOME)
                     await pipe.read()
                 finally:
-                    if self._inviters.get(guest_id) == (inviter, scope):
-                        del self._inviters[guest_id]
+                    if self._inviters.get(invitee_id) == (inviter, scope):
+                        del self._inviters[invitee_id]
 
-    async def _relay_to_inviter(self, inviter: PeerId, guest: _SecuredConnection) -> None:
-        stream = await open_stream(get_direct_connection(self._swarm, inviter), [GUEST])
+    async def _relay_to_inviter(self, inviter: PeerId, invitee: _SecuredConnection) -> None:
+        stream = await open_stream(get_direct_connection(self._swarm, inviter), [INVITEE_PROTOCOL])
         async with Circuit(stream).run_until_terminated() as pipe, trio.open_nursery() as nursery:
-            nursery.start_soon(pipe.copy_to, guest)
+            nursery.start_soon(pipe.copy_to, invitee)
             while True:
-                await pipe.write(await guest.read())
+                await pipe.write(await invitee.read())
 
     async def _handle_relayed_invitee(self, stream: INetStream) -> None:
         """Serve a guest that a relay brings. The guest proves its key again, inside of the stream."""
         async with Circuit(stream).run_until_terminated() as pipe:
-            if pipe.neighbour in self._relays:
+            if pipe.neighbor in self._relays:
                 raw = InboundConnection(pipe, self._swarm.security)
-                with trio.fail_after(HANDSHAKE_S):
+                with trio.fail_after(HANDSHAKE_TIMEOUT_S):
                     await MuxedByteStream(stream).widen_receive_window()
                     conn = await self._swarm.upgrader.upgrade_security(raw, False)
                 raw.remove_handshake_limit()
-                guest_id = conn.get_remote_peer()
-                if guest_id in self._swarm.guests and guest_id not in self._inviters:
-                    await self._swarm.guests[guest_id](conn)
+                invitee_id = conn.get_remote_peer()
+                if invitee_id in self._swarm.invitees and invitee_id not in self._inviters:
+                    await self._swarm.invitees[invitee_id](conn)
 
 
 async def _wait_for_welcome(pipe: Circuit | ISecureConn) -> None:
-    """Wait for `WELCOME`, and raise `VisitError` if anything else comes."""
+    """Wait for `WELCOME`, and raise `InviteeRequestError` if anything else comes."""
     with (
-        trio.move_on_after(HANDSHAKE_S),
+        trio.move_on_after(HANDSHAKE_TIMEOUT_S),
         suppress(TransportError),
         translate_libp2p_errors("handshake error"),
     ):
@@ -256,22 +258,26 @@ class _InviteeClient:
         self, seed: bytes, keys: Sequence[bytes], addresses: Sequence[str], connect: TcpConnector
     ) -> None:
         self._upgrader = build_upgrader(create_new_key_pair(seed), "noise")
-        self._way, self._addresses, self._connect = [derive_peer_id(key) for key in keys], addresses, connect
+        self._hop_ids, self._addresses, self._connect = (
+            [derive_peer_id(key) for key in keys],
+            addresses,
+            connect,
+        )
         self._socket: BufferedSocket | None = None
         self._pipe: _SecuredConnection | None = None
-        self._asking = trio.Lock()
+        self._request_lock = trio.Lock()
 
     async def send_request(self, payload: bytes, *, timeout_s: float) -> bytes:
         if len(payload) > FRAME_BYTES_MAX:
             raise ConfigError(f"The request is {len(payload)} bytes, but the limit is {FRAME_BYTES_MAX}.")
-        async with self._asking:
+        async with self._request_lock:
             # A proxy may have cut the idle connection, so the second attempt has a new one.
             for _ in range(2):
                 pipe, self._pipe = self._pipe or await self.open_connection(), None
                 with trio.move_on_after(timeout_s) as deadline, suppress(TransportError):
                     await _send_message(pipe, payload)
-                    answer, self._pipe = await _read_message(pipe), pipe
-                    return answer
+                    response, self._pipe = await _read_message(pipe), pipe
+                    return response
                 if deadline.cancelled_caught:
                     raise InviteeRequestError(
                         ConnectionFault.UNREACHABLE, f"the node did not respond within {timeout_s:g} s"
@@ -284,7 +290,7 @@ class _InviteeClient:
         fault, reasons = ConnectionFault.UNREACHABLE, list[str]()
         for address in self._addresses:
             try:
-                with trio.fail_after(DIAL_S):
+                with trio.fail_after(DIAL_TIMEOUT_S):
                     self._pipe = await self._dial(address)
                 return self._pipe
             except InviteeRequestError:
@@ -303,16 +309,16 @@ class _InviteeClient:
     async def _dial(self, address: str) -> _SecuredConnection:
         self.close()
         self._socket = BufferedSocket(await self._connect(*parse_address(address)[1:]))
-        conn = await self._perform_handshake(self._socket, self._way[0], address)
-        for peer_id in self._way[1:]:
+        conn = await self._perform_handshake(self._socket, self._hop_ids[0], address)
+        for peer_id in self._hop_ids[1:]:
             conn = await self._perform_handshake(conn, peer_id, address)
         return _SecuredConnection(conn)
 
     async def _perform_handshake(
-        self, below: BufferedSocket | ISecureConn, peer_id: PeerId, address: str
+        self, underlying: BufferedSocket | ISecureConn, peer_id: PeerId, address: str
     ) -> ISecureConn:
         with translate_dial_errors(address):
-            conn = await self._upgrader.upgrade_security(RawConnection(below, True), True, peer_id)
+            conn = await self._upgrader.upgrade_security(RawConnection(underlying, True), True, peer_id)
         await _wait_for_welcome(conn)
         return conn
 
@@ -341,9 +347,9 @@ async def connect_to_inviter(
         VisitError: the node is not reached, has another key, or turns us away.
         ConfigError: a key or an address is malformed.
     """
-    guest = _InviteeClient(seed, [host_key] if via_key is None else [via_key, host_key], addresses, proxy)
+    client = _InviteeClient(seed, [host_key] if via_key is None else [via_key, host_key], addresses, proxy)
     try:
-        await guest.open_connection()
-        yield guest.send_request
+        await client.open_connection()
+        yield client.send_request
     finally:
-        guest.close()
+        client.close()

@@ -30,9 +30,9 @@ from libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicat
 from libp2p.stream_muxer.yamux.yamux import FLAG_SYN, TYPE_PING, YAMUX_HEADER_FORMAT
 
 from comity.gossip.libp2p_host import (
-    HANDSHAKE_S,
+    CHUNK_BYTES,
+    HANDSHAKE_TIMEOUT_S,
     LONG_READ_BYTES,
-    PIECE_BYTES,
     RELAYED_CONNECTIONS,
     MembersSwarm,
     MuxedByteStream,
@@ -43,11 +43,11 @@ from comity.gossip.libp2p_host import (
 from comity.gossip.streams import ByteStream
 from comity.protocol.errors import TransportError
 
-RELAY: Final = TProtocol("/comity/relay/1.0.0")
+RELAY_PROTOCOL: Final = TProtocol("/comity/relay/1.0.0")
 """Streams to a relay. They begin with the id of the peer that is wanted."""
-RELAYED: Final = TProtocol("/comity/relayed/1.0.0")
+RELAYED_PROTOCOL: Final = TProtocol("/comity/relayed/1.0.0")
 """Streams from a relay. They begin with the id of the peer that has asked."""
-RELAYS_FILES: Final = TProtocol("/comity/relays-files/1.0.0")
+RELAYS_FILES_PROTOCOL: Final = TProtocol("/comity/relays-files/1.0.0")
 """A node accepts these streams only if it agrees that files pass its circuits. They carry no data."""
 ID_BYTES: Final = 38
 """The libp2p id of an Ed25519 key."""
@@ -55,13 +55,13 @@ CIRCUITS_PER_PEER_MAX: Final = 64
 """Circuits that a relay carries at the request of one peer. It keeps the newest for each target: two per pair."""
 CIRCUITS_MAX: Final = 512
 """Circuits that a relay carries in all: one for each pair of 32 nodes. Each direction buffers one window."""
-BEAT_S: Final = 1.0
+TICK_S: Final = 1.0
 """The ends of a circuit count time in beats, so that a pause of their own process does not end the circuit."""
-PING_BEATS: Final = 2
+PING_TICKS: Final = 2
 """An end that has sent nothing for so many beats sends a ping."""
-SILENT_BEATS: Final = 6
+SILENT_TICKS: Final = 6
 """An end that has decrypted nothing for so many beats ends the circuit. TCP does not notice a frozen relay."""
-LINGER_BEATS: Final = 10
+LINGER_TICKS: Final = 10
 """How long a circuit lasts beside a direct connection, so that open requests get their answers."""
 
 _PING: Final = struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_PING, FLAG_SYN, 0, 0)
@@ -88,11 +88,13 @@ async def open_stream(conn: INetConn | None, protocols: Sequence[TProtocol]) -> 
         raise TransportError("cannot open a stream, because there is no connection to the peer")
     with translate_libp2p_errors("cannot open a stream"):
         # If yamux is cancelled here, it loses one of the connection's 256 places for streams.
-        with trio.fail_after(HANDSHAKE_S, shield=True):
+        with trio.fail_after(HANDSHAKE_TIMEOUT_S, shield=True):
             stream = await conn.new_stream()
         try:
-            talk = MultiselectCommunicator(stream)
-            stream.set_protocol(await MultiselectClient().select_one_of(protocols, talk, int(HANDSHAKE_S)))
+            communicator = MultiselectCommunicator(stream)
+            stream.set_protocol(
+                await MultiselectClient().select_one_of(protocols, communicator, int(HANDSHAKE_TIMEOUT_S))
+            )
         except BaseException as exc:
             await MuxedByteStream(stream).reset_stream()
             if _is_unsupported_protocol_error(exc):
@@ -111,30 +113,32 @@ class FileRelayConsents:
 
     def __init__(self, host: BasicHost, swarm: MembersSwarm, *, agrees: bool) -> None:
         self._swarm = swarm
-        self._answers = WeakKeyDictionary[INetConn, bool]()
-        self._asking = defaultdict[PeerId, trio.Lock](trio.Lock)
+        self._consent_by_connection = WeakKeyDictionary[INetConn, bool]()
+        self._query_locks = defaultdict[PeerId, trio.Lock](trio.Lock)
         if agrees:
-            host.set_stream_handler(RELAYS_FILES, self._accept_consent_query)
+            host.set_stream_handler(RELAYS_FILES_PROTOCOL, self._accept_consent_query)
 
     def has_refused(self, relay: PeerId) -> bool:
         """Whether a directly connected peer was asked, and does not agree."""
-        return any(self._answers.get(conn) is False for conn in self._swarm.get_connections(relay))
+        return any(
+            self._consent_by_connection.get(conn) is False for conn in self._swarm.get_connections(relay)
+        )
 
     async def query_consent(self, relay: PeerId) -> bool:
         """Whether a directly connected peer agrees. The peer is asked unless it has answered before."""
         conn = get_direct_connection(self._swarm, relay)
         if conn is None:
             return False
-        async with self._asking[relay]:
+        async with self._query_locks[relay]:
             try:
-                if conn not in self._answers:
-                    await MuxedByteStream(await open_stream(conn, [RELAYS_FILES])).reset_stream()
-                    self._answers[conn] = True
+                if conn not in self._consent_by_connection:
+                    await MuxedByteStream(await open_stream(conn, [RELAYS_FILES_PROTOCOL])).reset_stream()
+                    self._consent_by_connection[conn] = True
             except UnknownProtocolError:
-                self._answers[conn] = False
+                self._consent_by_connection[conn] = False
             except TransportError:
                 return False
-        return self._answers[conn]
+        return self._consent_by_connection[conn]
 
     async def _accept_consent_query(self, stream: INetStream) -> None:
         await wait_for_reset(MuxedByteStream(stream))
@@ -142,7 +146,7 @@ class FileRelayConsents:
 
 async def wait_for_reset(pipe: MuxedByteStream) -> None:
     """Let the peer end a stream. Our own reset would discard the bytes that the peer has not read yet."""
-    with trio.move_on_after(HANDSHAKE_S), suppress(TransportError):
+    with trio.move_on_after(HANDSHAKE_TIMEOUT_S), suppress(TransportError):
         await pipe.read()
     await pipe.reset_stream()
 
@@ -156,19 +160,19 @@ class Circuit(ReadWriteCloser):
     """
 
     def __init__(self, stream: INetStream) -> None:
-        self.neighbour = stream.muxed_conn.peer_id
+        self.neighbor = stream.muxed_conn.peer_id
         self.conn: INetConn | None = None
-        self.ended = False
+        self.is_terminated = False
         self._pipe = MuxedByteStream(stream, LONG_READ_BYTES)
-        self._ahead = memoryview(b"")
+        self._read_buffer = memoryview(b"")
         self._scopes: set[trio.CancelScope] = set()
-        self._unheard = self._unsent = 0
+        self._ticks_since_read = self._ticks_since_write = 0
 
     def contains_connection(self, conn: IMuxedConn) -> bool:
         return self.conn is not None and self.conn.muxed_conn is conn
 
     def terminate(self) -> None:
-        self.ended = True
+        self.is_terminated = True
         for scope in self._scopes:
             scope.cancel()
 
@@ -180,7 +184,7 @@ class Circuit(ReadWriteCloser):
             RawConnError: the circuit has ended. After most other errors, yamux reads on.
         """
         self._scopes.add(scope := trio.CancelScope())
-        if self.ended:
+        if self.is_terminated:
             scope.cancel()
         try:
             with translate_libp2p_errors("relayed connection error"), scope:
@@ -189,7 +193,7 @@ class Circuit(ReadWriteCloser):
             self.terminate()
         finally:
             self._scopes.remove(scope)
-        if self.ended:
+        if self.is_terminated:
             raise RawConnError
 
     @asynccontextmanager
@@ -203,20 +207,20 @@ class Circuit(ReadWriteCloser):
             await self._pipe.reset_stream()
 
     async def read(self, n: int | None = None) -> bytes:
-        if not self._ahead:
+        if not self._read_buffer:
             with self._cancel_on_termination():
-                self._ahead = memoryview(await self._pipe.read())
-                if not self._ahead:
+                self._read_buffer = memoryview(await self._pipe.read())
+                if not self._read_buffer:
                     self.terminate()
-        data = bytes(self._ahead[:n])
-        self._ahead = self._ahead[len(data) :]
+        data = bytes(self._read_buffer[:n])
+        self._read_buffer = self._read_buffer[len(data) :]
         return data
 
     async def write(self, data: bytes) -> None:
-        self._unsent = 0
+        self._ticks_since_write = 0
         with self._cancel_on_termination():
-            for start in range(0, len(data), PIECE_BYTES):
-                await self._pipe.write(data[start : start + PIECE_BYTES])
+            for start in range(0, len(data), CHUNK_BYTES):
+                await self._pipe.write(data[start : start + CHUNK_BYTES])
 
     async def close(self) -> None:
         self.terminate()
@@ -229,11 +233,11 @@ class Circuit(ReadWriteCloser):
         await self._pipe.widen_receive_window()
         with suppress(RawConnError):
             while True:
-                await other.write(await self.read(PIECE_BYTES))
+                await other.write(await self.read(CHUNK_BYTES))
 
     async def perform_handshake(self, swarm: MembersSwarm, peer_id: PeerId, *, initiator: bool) -> INetConn:
         """Run the handshake with exactly this peer, and give the connection to the swarm."""
-        with trio.fail_after(HANDSHAKE_S):
+        with trio.fail_after(HANDSHAKE_TIMEOUT_S):
             await self._pipe.widen_receive_window()
             raw = RawConnection(self, initiator, ConnectionType.RELAYED)
             secured = await swarm.upgrader.upgrade_security(raw, initiator, peer_id)
@@ -242,13 +246,13 @@ class Circuit(ReadWriteCloser):
                     "the peer at the other end of the relayed connection is not the one that the relay"
                     " announced"
                 )
-            decrypted = secured.read
+            read_decrypted = secured.read
 
             async def read(n: int | None = None) -> bytes:
                 # yamux itself skips a message that it cannot decrypt, and takes the next bytes for a header.
                 with self._cancel_on_termination():
-                    data = await decrypted(n)
-                self._unheard = 0
+                    data = await read_decrypted(n)
+                self._ticks_since_read = 0
                 return data
 
             secured.read = read  # type: ignore[method-assign]
@@ -257,20 +261,23 @@ class Circuit(ReadWriteCloser):
             self.conn = await swarm.add_conn(muxed, "outbound" if initiator else "inbound")
         return self.conn
 
-    async def monitor_liveness(self, conn: INetConn, is_spare: Callable[[], bool]) -> None:
-        """Send pings. Return when the other end is silent, or the circuit has been spare for `LINGER_BEATS`."""
+    async def monitor_liveness(self, conn: INetConn, is_redundant: Callable[[], bool]) -> None:
+        """Send pings. Return when the other end is silent, or the circuit has been spare for `LINGER_TICKS`."""
 
         async def send_ping() -> None:
             with suppress(RawConnError):
                 await conn.muxed_conn._write_frame(_PING)  # type: ignore[attr-defined]  # noqa: SLF001
 
-        spare = 0
+        redundant_ticks = 0
         async with trio.open_nursery() as nursery:
-            while self._unheard < SILENT_BEATS and spare < LINGER_BEATS:
-                await trio.sleep(BEAT_S)
-                self._unheard, self._unsent = self._unheard + 1, self._unsent + 1
-                spare = spare + 1 if is_spare() else 0
-                if self._unsent == PING_BEATS:
+            while self._ticks_since_read < SILENT_TICKS and redundant_ticks < LINGER_TICKS:
+                await trio.sleep(TICK_S)
+                self._ticks_since_read, self._ticks_since_write = (
+                    self._ticks_since_read + 1,
+                    self._ticks_since_write + 1,
+                )
+                redundant_ticks = redundant_ticks + 1 if is_redundant() else 0
+                if self._ticks_since_write == PING_TICKS:
                     nursery.start_soon(send_ping)
             self.terminate()
 
@@ -286,27 +293,31 @@ class CircuitManager:
         self, host: BasicHost, swarm: MembersSwarm, together: Callable[[PeerId, PeerId], bool]
     ) -> None:
         self._swarm = swarm
-        self._together = together
-        self._held: dict[tuple[TProtocol | None, PeerId, PeerId], Circuit] = {}
-        self._opening = defaultdict[PeerId, trio.Lock](trio.Lock)
-        for protocol in (RELAY, RELAYED):
+        self._share_coalition = together
+        self._circuits: dict[tuple[TProtocol | None, PeerId, PeerId], Circuit] = {}
+        self._open_locks = defaultdict[PeerId, trio.Lock](trio.Lock)
+        for protocol in (RELAY_PROTOCOL, RELAYED_PROTOCOL):
             host.set_stream_handler(protocol, self._accept_circuit)
 
     def find_circuit(self, peer_id: PeerId, via: PeerId | None = None) -> Circuit | None:
         """The newest circuit that connects this node to a peer, through any relay or through `via`."""
         return next(
-            (circuit for circuit in self.list_circuits(peer_id) if via in (None, circuit.neighbour)), None
+            (circuit for circuit in self.list_circuits(peer_id) if via in (None, circuit.neighbor)), None
         )
 
     def list_circuits(self, peer_id: PeerId) -> list[Circuit]:
         """The circuits that connect this node to a peer, the newest first."""
-        ours = (circuit for (_, _, far), circuit in reversed(self._held.items()) if far == peer_id)
-        return [circuit for circuit in ours if circuit.conn is not None and not circuit.ended]
+        peer_circuits = (
+            circuit for (_, _, far), circuit in reversed(self._circuits.items()) if far == peer_id
+        )
+        return [
+            circuit for circuit in peer_circuits if circuit.conn is not None and not circuit.is_terminated
+        ]
 
     def close_unauthorized_circuits(self) -> None:
         """End the circuits of peers that no longer share a coalition."""
-        for (_, near, far), circuit in self._held.items():
-            if not self._together(near, far):
+        for (_, near, far), circuit in self._circuits.items():
+            if not self._share_coalition(near, far):
                 circuit.terminate()
 
     async def ensure_circuit(
@@ -316,7 +327,7 @@ class CircuitManager:
 
         For files, a circuit through another relay does not count.
         """
-        async with self._opening[peer_id]:
+        async with self._open_locks[peer_id]:
             if self.find_circuit(peer_id, relay if for_files else None) is None:
                 with suppress(TransportError):
                     await nursery.start(self._initiate_circuit, relay, peer_id)
@@ -325,7 +336,7 @@ class CircuitManager:
         self, relay: PeerId, peer_id: PeerId, *, task_status: trio.TaskStatus[None]
     ) -> None:
         async with Circuit(
-            await open_stream(get_direct_connection(self._swarm, relay), [RELAY])
+            await open_stream(get_direct_connection(self._swarm, relay), [RELAY_PROTOCOL])
         ).run_until_terminated() as circuit:
             with self._register_circuit(None, circuit, peer_id):
                 await circuit.write(peer_id.to_bytes())
@@ -342,10 +353,10 @@ class CircuitManager:
         async with Circuit(stream).run_until_terminated() as near:
             if is_relayed(stream.muxed_conn):
                 return
-            with trio.fail_after(HANDSHAKE_S):
+            with trio.fail_after(HANDSHAKE_TIMEOUT_S):
                 far = PeerId(await read_exactly(near, ID_BYTES))
             with self._register_circuit(stream.get_protocol(), near, far):
-                if stream.get_protocol() == RELAY:
+                if stream.get_protocol() == RELAY_PROTOCOL:
                     await self._relay_circuit(near, far)
                 else:
                     # Only the initiator knows that a direct connection is newer than the circuit, and so alive.
@@ -354,26 +365,26 @@ class CircuitManager:
                     )
 
     async def _relay_circuit(self, near: Circuit, target: PeerId) -> None:
-        askers = [asker for role, asker, _ in self._held if role == RELAY]
-        if len(askers) > CIRCUITS_MAX or askers.count(near.neighbour) > CIRCUITS_PER_PEER_MAX:
+        initiators = [initiator for role, initiator, _ in self._circuits if role == RELAY_PROTOCOL]
+        if len(initiators) > CIRCUITS_MAX or initiators.count(near.neighbor) > CIRCUITS_PER_PEER_MAX:
             return
-        stream = await open_stream(get_direct_connection(self._swarm, target), [RELAYED])
+        stream = await open_stream(get_direct_connection(self._swarm, target), [RELAYED_PROTOCOL])
         async with Circuit(stream).run_until_terminated() as far, trio.open_nursery() as nursery:
-            await far.write(near.neighbour.to_bytes())
+            await far.write(near.neighbor.to_bytes())
             nursery.start_soon(near.copy_to, far)
             await far.copy_to(near)
 
     @contextmanager
     def _register_circuit(self, role: TProtocol | None, circuit: Circuit, far: PeerId) -> Generator[None]:
         """Count a circuit in place of an older one of the same peers. `role` is the protocol of an accepted stream."""
-        if circuit.neighbour == far or not self._together(circuit.neighbour, far):
+        if circuit.neighbor == far or not self._share_coalition(circuit.neighbor, far):
             raise TransportError("the peers have no coalition in common")
-        key = (role, circuit.neighbour, far)
-        if key in self._held:
-            self._held.pop(key).terminate()
-        self._held[key] = circuit
+        key = (role, circuit.neighbor, far)
+        if key in self._circuits:
+            self._circuits.pop(key).terminate()
+        self._circuits[key] = circuit
         try:
             yield
         finally:
-            if self._held.get(key) is circuit:
-                del self._held[key]
+            if self._circuits.get(key) is circuit:
+                del self._circuits[key]

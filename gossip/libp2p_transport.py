@@ -32,15 +32,15 @@ from comity.gossip.http_proxy import ProxyError, TcpConnector
 from comity.gossip.invitees import InviteeHandler
 from comity.gossip.libp2p_coalitions import (
     ACCEPTED,
-    NAMED_GOSSIP,
+    COALITION_GOSSIP_PROTOCOL,
     GossipHost,
     read_stream_header,
     send_coalition_id,
 )
-from comity.gossip.libp2p_files import FILES, UNWILLING, FileRequestClient, PacedStream
+from comity.gossip.libp2p_files import FILES_PROTOCOL, RELAY_REFUSES_FILES, FileRequestClient, PacedStream
 from comity.gossip.libp2p_gossip import GossipSettings, Libp2pGossip
 from comity.gossip.libp2p_host import (
-    DIAL_S,
+    DIAL_TIMEOUT_S,
     MembersSwarm,
     MuxedByteStream,
     PeerId,
@@ -79,31 +79,31 @@ from comity.gossip.transport import (
 from comity.protocol.errors import ConfigError, LocalProtocolError, TransportError
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
 
-PROTOCOL: Final = TProtocol("/comity/request/1.0.0")
+LEGACY_REQUEST_PROTOCOL: Final = TProtocol("/comity/request/1.0.0")
 """Streams that name no coalition. Nodes of earlier releases know only these."""
-NAMED_PROTOCOL: Final = TProtocol("/comity/request/2.0.0")
+COALITION_REQUEST_PROTOCOL: Final = TProtocol("/comity/request/2.0.0")
 """Streams that begin with the id of their coalition."""
 NO_COALITION: Final = bytes(DIGEST_BYTES)
 """The id with which a transport without a coalition begins its streams for files."""
-TURN_S: Final = 0.5
+DIAL_HEAD_START_S: Final = 0.5
 """The head start of the node with the smaller key: longer than a handshake takes between continents."""
 PAUSE_S_MIN: Final = 0.2
 PAUSE_S_MAX: Final = 30.0
 """The pause before redialling doubles between these two. A node that restarts is connected again at once, and a node
 that is gone costs two dials a minute."""
-STEADY_S: Final = 5.0
+STABLE_STREAM_S: Final = 5.0
 """If a stream lasted this long, the next pause is the shortest one again."""
 _DOUBLINGS_MAX: Final = 10
-DOUBLINGS_ALONE_MAX: Final = 4
+ISOLATED_DOUBLINGS_MAX: Final = 4
 """A node without a direct connection redials at least every 3.2 s: the peer that comes up may be its only relay."""
-DIRECT_FIRST_S: Final = 2 * TURN_S
+DIRECT_FIRST_S: Final = 2 * DIAL_HEAD_START_S
 """The head start of direct dials, those of the peer included, before a relay is asked."""
 RELAYS_TRIED_MAX: Final = 4
 """Relays that are asked for one peer between two pauses. A peer that is down must not cost a stream to every node."""
-RIVALRIES_MIN: Final = 4
-RIVALRY_S: Final = 180.0
+TAKEOVERS_MIN: Final = 4
+TAKEOVER_WINDOW_S: Final = 180.0
 """If so many streams were taken over within this time, two nodes have one key. Their pauses grow to `PAUSE_S_MAX`."""
-TURNED_AWAY_MIN: Final = 2
+REJECTIONS_MIN: Final = 2
 """If a peer ended so many connections in a row right after the handshake, it does not count us among its peers."""
 
 _log = logging.getLogger(__name__)
@@ -116,7 +116,7 @@ class _DuplicateKeyDetector:
     """
 
     def __init__(self) -> None:
-        self._times: deque[float] = deque(maxlen=RIVALRIES_MIN)
+        self._times: deque[float] = deque(maxlen=TAKEOVERS_MIN)
 
     def record_takeover(self) -> None:
         """Note that a stream was ended although its connection lives."""
@@ -125,9 +125,9 @@ class _DuplicateKeyDetector:
     @property
     def is_duplicate_detected(self) -> bool:
         return (
-            len(self._times) == RIVALRIES_MIN
-            and self._times[-1] - self._times[0] <= RIVALRY_S
-            and trio.current_time() - self._times[-1] <= RIVALRY_S
+            len(self._times) == TAKEOVERS_MIN
+            and self._times[-1] - self._times[0] <= TAKEOVER_WINDOW_S
+            and trio.current_time() - self._times[-1] <= TAKEOVER_WINDOW_S
         )
 
 
@@ -145,24 +145,24 @@ class _PeerState:
     def __init__(self, peer: Peer, peer_id: PeerId) -> None:
         self.peer = peer
         self.peer_id = peer_id
-        self.asking: RequestStream | None = None
-        self.relayed: tuple[RequestStream, PeerName] | None = None
-        self.answering: dict[bool, trio.CancelScope] = {}
-        self.sending_files: dict[bool, trio.CancelScope] = {}
+        self.direct_stream: RequestStream | None = None
+        self.relayed_stream: tuple[RequestStream, PeerName] | None = None
+        self.request_server_scopes: dict[bool, trio.CancelScope] = {}
+        self.file_server_scopes: dict[bool, trio.CancelScope] = {}
         self.files: FileRequestClient | None = None
-        self.arrived = trio.Event()
-        self.dialling = trio.CancelScope()
-        self.stirred = trio.Event()
-        self.tried: dict[PeerId, float] = {}
+        self.direct_wakeup = trio.Event()
+        self.dial_scope = trio.CancelScope()
+        self.relay_wakeup = trio.Event()
+        self.relay_tried_at: dict[PeerId, float] = {}
         self.scope = trio.CancelScope()
         self.fault: PeerFault | None = None
-        self.rivals = _DuplicateKeyDetector()
-        self.turned_away = 0
+        self.duplicate_key_detector = _DuplicateKeyDetector()
+        self.rejections = 0
 
     async def wait_for_connection(self, timeout_s: float) -> None:
         """Wait for a new connection or a new address of this peer, or for the time to pass."""
         with trio.move_on_after(timeout_s):
-            await self.arrived.wait()
+            await self.direct_wakeup.wait()
 
 
 class _SharedHost:
@@ -174,26 +174,26 @@ class _SharedHost:
             raise LocalProtocolError("the host's network is not a MembersSwarm")
         self.host, self.swarm = host, network
         self.transports: list[Libp2pTransport] = []
-        self.guests = Libp2pInviteeServer(host, network)
+        self.invitees = Libp2pInviteeServer(host, network)
         self.circuits = CircuitManager(
             host, network, lambda a, b: any(t.has_active_peers(a, b) for t in self.transports)
         )
         self.consents = FileRelayConsents(host, network, agrees=relays_files)
         network.on_inbound = self._on_inbound_connection
         # The peer may be the relay for each other node of the coalitions that we share, and we may be its relay.
-        network.circuits_with = lambda peer_id: sum(
+        network.count_circuit_streams = lambda peer_id: sum(
             2 * (t.count_nodes() - 2) for t in self.find_transports_with_peer(peer_id)
         )
-        host.set_stream_handler(PROTOCOL, self._dispatch_stream)
-        host.set_stream_handler(FILES, self._dispatch_file_stream)
+        host.set_stream_handler(LEGACY_REQUEST_PROTOCOL, self._dispatch_stream)
+        host.set_stream_handler(FILES_PROTOCOL, self._dispatch_file_stream)
 
     def add_transport(self, transport: Libp2pTransport) -> None:
         self.transports.append(transport)
         self.swarm.coalitions = len(self.transports)
         if transport.coalition is not None:
-            self.host.set_stream_handler(NAMED_PROTOCOL, self._dispatch_stream)
+            self.host.set_stream_handler(COALITION_REQUEST_PROTOCOL, self._dispatch_stream)
             if transport.gossip is not None:
-                self.host.set_stream_handler(NAMED_GOSSIP, self._dispatch_stream)
+                self.host.set_stream_handler(COALITION_GOSSIP_PROTOCOL, self._dispatch_stream)
 
     def find_transports_with_peer(self, peer_id: PeerId) -> list[Libp2pTransport]:
         """The transports that have a peer. Streams that name no coalition belong to the first."""
@@ -207,25 +207,29 @@ class _SharedHost:
         """Answer on a stream. A coalition that the peer is not in gets the same answer as one that is unknown here."""
         peer_id, pipe = stream.muxed_conn.peer_id, MuxedByteStream(stream)
         try:
-            meant = self.find_transports_with_peer(peer_id)
-            if stream.get_protocol() != PROTOCOL:
+            target_transports = self.find_transports_with_peer(peer_id)
+            if stream.get_protocol() != LEGACY_REQUEST_PROTOCOL:
                 coalition = await read_stream_header(pipe, DIGEST_BYTES)
-                meant = [
+                target_transports = [
                     transport
                     for transport in self.find_transports_with_peer(peer_id)
                     if transport.coalition == coalition
                 ]
-            if stream.get_protocol() == NAMED_GOSSIP:
+            if stream.get_protocol() == COALITION_GOSSIP_PROTOCOL:
                 handlers = (
-                    transport.gossip.host.handler for transport in meant if transport.gossip is not None
+                    transport.gossip.host.handler
+                    for transport in target_transports
+                    if transport.gossip is not None
                 )
                 if (handler := next(filter(None, handlers), None)) is not None:
                     await pipe.write(ACCEPTED)
                     await handler(stream)
-            elif meant:
-                if stream.get_protocol() == NAMED_PROTOCOL:
+            elif target_transports:
+                if stream.get_protocol() == COALITION_REQUEST_PROTOCOL:
                     await pipe.write(ACCEPTED)
-                await meant[0].serve_request_stream(peer_id, pipe, relayed=is_relayed(stream.muxed_conn))
+                await target_transports[0].serve_request_stream(
+                    peer_id, pipe, relayed=is_relayed(stream.muxed_conn)
+                )
         finally:
             await pipe.reset_stream()
 
@@ -234,17 +238,17 @@ class _SharedHost:
         conn, pipe = stream.muxed_conn, PacedStream(stream)
         try:
             coalition = await read_stream_header(pipe, DIGEST_BYTES)
-            meant = [
+            target_transports = [
                 t
                 for t in self.find_transports_with_peer(conn.peer_id)
                 if (t.coalition or NO_COALITION) == coalition
             ]
-            if not meant:
+            if not target_transports:
                 return
             if await self._can_transfer_files(conn):
-                await meant[0].serve_file_stream(conn.peer_id, pipe, relayed=is_relayed(conn))
+                await target_transports[0].serve_file_stream(conn.peer_id, pipe, relayed=is_relayed(conn))
             else:
-                await pipe.write(UNWILLING)
+                await pipe.write(RELAY_REFUSES_FILES)
                 await wait_for_reset(pipe)
         finally:
             await pipe.reset_stream()
@@ -252,7 +256,7 @@ class _SharedHost:
     async def _can_transfer_files(self, conn: IMuxedConn) -> bool:
         for circuit in self.circuits.list_circuits(conn.peer_id):
             if circuit.contains_connection(conn):
-                return await self.consents.query_consent(circuit.neighbour)
+                return await self.consents.query_consent(circuit.neighbor)
         return not is_relayed(conn)
 
 
@@ -261,7 +265,7 @@ class Libp2pTransport:
 
     Args:
         seed: 32 bytes, the seed of the Ed25519 transport key; never of a key that signs records. Or the host of
-            another transport, as `for_coalition` passes it.
+            another transport, as `with_coalition` passes it.
         listen: addresses to listen on, e.g. `/ip4/0.0.0.0/tcp/4001`; port 0 takes a free one. May be empty.
         handler: answers requests; at most `bounds.in_flight` of one peer at once.
         rng: varies the pauses before redialling. It decides nothing else.
@@ -298,11 +302,11 @@ class Libp2pTransport:
         self._listen = tuple(listen)
         self._handler = handler
         self._rng = rng
-        self._bounds = bounds if bounds is not None else ConnectionLimits()
-        self._contacts: dict[PeerName, _PeerState] = {}
+        self._limits = bounds if bounds is not None else ConnectionLimits()
+        self._peer_states: dict[PeerName, _PeerState] = {}
         self._by_id: dict[PeerId, _PeerState] = {}
         self._presence = PresenceTracker()
-        self._taken_over = _DuplicateKeyDetector()
+        self._own_key_detector = _DuplicateKeyDetector()
         self._nursery: trio.Nursery | None = None
         host = GossipHost(self._host, self._swarm, coalition, is_first=not self._shared.transports)
         self.gossip = None if gossip is None else Libp2pGossip(host, self._swarm, gossip, self)
@@ -312,7 +316,7 @@ class Libp2pTransport:
         """The transport of another coalition over the same connections. Run it while this one runs."""
         gossip = None if self.gossip is None else self.gossip.build_coalition_settings(coalition)
         return Libp2pTransport(
-            self._shared, (), handler, self._rng, bounds=self._bounds, gossip=gossip, coalition=coalition
+            self._shared, (), handler, self._rng, bounds=self._limits, gossip=gossip, coalition=coalition
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -326,8 +330,8 @@ class Libp2pTransport:
         async with host, trio.open_nursery() as nursery:
             self._nursery = nursery
             try:
-                for contact in self._contacts.values():
-                    nursery.start_soon(self._maintain_streams, contact)
+                for peer_state in self._peer_states.values():
+                    nursery.start_soon(self._maintain_streams, peer_state)
                 if self.gossip is not None:
                     nursery.start_soon(self.gossip.run)
                 task_status.started()
@@ -345,8 +349,8 @@ class Libp2pTransport:
 
     def get_peer_name(self, peer_id: PeerId) -> PeerName | None:
         """The peer of this libp2p name, connected or not."""
-        contact = self._by_id.get(peer_id)
-        return None if contact is None else contact.peer.name
+        peer_state = self._by_id.get(peer_id)
+        return None if peer_state is None else peer_state.peer.name
 
     def has_active_peers(self, *peer_ids: PeerId) -> bool:
         """Whether all of these are peers in force."""
@@ -355,32 +359,36 @@ class Libp2pTransport:
     def get_connected_peer_ids(self) -> frozenset[PeerId]:
         """The libp2p names of the peers that can be asked at this moment."""
         return frozenset(
-            self._contacts[name].peer_id for name in self.get_connected_peers() if name in self._contacts
+            self._peer_states[name].peer_id
+            for name in self.get_connected_peers()
+            if name in self._peer_states
         )
 
     def count_nodes(self) -> int:
         """How many nodes the coalition has, as far as this node knows: its peers and itself."""
-        return 1 + len(self._contacts)
+        return 1 + len(self._peer_states)
 
     def subscribe(self) -> trio.MemoryReceiveChannel[PeerEvent]:
         return self._presence.subscribe()
 
     async def request(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
-        contact = self._contacts.get(peer)
-        if contact is None:
+        peer_state = self._peer_states.get(peer)
+        if peer_state is None:
             raise RequestError(RequestFailureReason.NOT_A_MEMBER, peer)
-        asking = contact.asking or (contact.relayed and contact.relayed[0])
-        if not asking:
+        request_stream = peer_state.direct_stream or (
+            peer_state.relayed_stream and peer_state.relayed_stream[0]
+        )
+        if not request_stream:
             raise RequestError(RequestFailureReason.UNREACHABLE, peer)
-        return await asking.request(payload, timeout_s)
+        return await request_stream.request(payload, timeout_s)
 
     async def request_files(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
-        contact = self._contacts.get(peer)
-        if contact is None:
+        peer_state = self._peer_states.get(peer)
+        if peer_state is None:
             raise RequestError(RequestFailureReason.NOT_A_MEMBER, peer)
-        if contact.files is None:
+        if peer_state.files is None:
             raise RequestError(RequestFailureReason.UNREACHABLE, peer)
-        return await contact.files.request(payload, timeout_s, relayed=contact.asking is None)
+        return await peer_state.files.request(payload, timeout_s, relayed=peer_state.direct_stream is None)
 
     def set_file_handler(self, handler: RequestHandler) -> None:
         self._files_handler = handler
@@ -389,65 +397,73 @@ class Libp2pTransport:
         return {
             name: relay
             for name, relay in self.get_relayed_peers().items()
-            if all(map(self._shared.consents.has_refused, self._list_relay_ids(self._contacts[name])))
+            if all(map(self._shared.consents.has_refused, self._list_relay_ids(self._peer_states[name])))
         }
 
     async def serve_invitee(
         self,
-        guest_key: bytes,
+        invitee_key: bytes,
         handler: InviteeHandler,
         via: PeerName | None = None,
         *,
         task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        if via is not None and via not in self._contacts:
+        if via is not None and via not in self._peer_states:
             raise ConfigError(
                 f"{via} cannot relay the invitee's connection because it is not a peer of this node."
             )
-        relay = None if via is None else self._contacts[via].peer_id
-        await self._shared.guests.serve_invitee(guest_key, handler, relay, task_status)
+        relay = None if via is None else self._peer_states[via].peer_id
+        await self._shared.invitees.serve_invitee(invitee_key, handler, relay, task_status)
 
     def get_peer_faults(self) -> dict[PeerName, PeerFault]:
         faults: dict[PeerName, PeerFault] = {}
-        for name, contact in self._contacts.items():
-            if contact.rivals.is_duplicate_detected:
+        for name, peer_state in self._peer_states.items():
+            if peer_state.duplicate_key_detector.is_duplicate_detected:
                 faults[name] = PeerFault(ConnectionFault.TWICE)
-            elif contact.asking is None and contact.relayed is None and contact.fault is not None:
-                faults[name] = contact.fault
+            elif (
+                peer_state.direct_stream is None
+                and peer_state.relayed_stream is None
+                and peer_state.fault is not None
+            ):
+                faults[name] = peer_state.fault
         return faults
 
     def get_relayed_peers(self) -> dict[PeerName, PeerName]:
-        return {name: c.relayed[1] for name, c in self._contacts.items() if c.relayed and c.asking is None}
+        return {
+            name: c.relayed_stream[1]
+            for name, c in self._peer_states.items()
+            if c.relayed_stream and c.direct_stream is None
+        }
 
     def get_dialed_peers(self) -> frozenset[PeerName]:
         return frozenset(
             name
-            for name, contact in self._contacts.items()
-            for conn in self._swarm.get_connections(contact.peer_id)
-            if contact.asking and conn.muxed_conn.is_initiator and not is_relayed(conn.muxed_conn)
+            for name, peer_state in self._peer_states.items()
+            for conn in self._swarm.get_connections(peer_state.peer_id)
+            if peer_state.direct_stream and conn.muxed_conn.is_initiator and not is_relayed(conn.muxed_conn)
         )
 
     def has_duplicate_key(self) -> bool:
-        return self._taken_over.is_duplicate_detected
+        return self._own_key_detector.is_duplicate_detected
 
     def set_peers(self, peers: Sequence[Peer]) -> None:
-        wanted = validate_peers(peers, self._key)
-        ids = {name: derive_peer_id(peer.transport_key) for name, peer in wanted.items()}
-        for name, contact in tuple(self._contacts.items()):
-            if ids.get(name) != contact.peer_id:
-                self._remove_peer(name, contact)
-        for name, peer in wanted.items():
-            known = self._contacts.get(name)
-            if known is not None:
-                if peer != known.peer:
-                    self.interrupt_backoff(known.peer_id)
-                known.peer = peer
+        peers_by_name = validate_peers(peers, self._key)
+        ids = {name: derive_peer_id(peer.transport_key) for name, peer in peers_by_name.items()}
+        for name, peer_state in tuple(self._peer_states.items()):
+            if ids.get(name) != peer_state.peer_id:
+                self._remove_peer(name, peer_state)
+        for name, peer in peers_by_name.items():
+            existing = self._peer_states.get(name)
+            if existing is not None:
+                if peer != existing.peer:
+                    self.interrupt_backoff(existing.peer_id)
+                existing.peer = peer
                 continue
-            contact = _PeerState(peer, ids[name])
-            self._contacts[name] = contact
-            self._by_id[contact.peer_id] = contact
+            peer_state = _PeerState(peer, ids[name])
+            self._peer_states[name] = peer_state
+            self._by_id[peer_state.peer_id] = peer_state
             if self._nursery is not None:
-                self._nursery.start_soon(self._maintain_streams, contact)
+                self._nursery.start_soon(self._maintain_streams, peer_state)
         self._swarm.members |= self._by_id.keys()
         self._shared.circuits.close_unauthorized_circuits()
 
@@ -456,113 +472,123 @@ class Libp2pTransport:
         if self.gossip is not None:
             self.gossip.notify_peers_changed()
 
-    def _handle_stream_change(self, contact: _PeerState, *, came: bool) -> None:
+    def _handle_stream_change(self, peer_state: _PeerState, *, opened: bool) -> None:
         """Note that one of our streams came or went. End the pauses of the peers for which that may matter."""
-        if self._contacts.get(contact.peer.name) is not contact:
+        if self._peer_states.get(peer_state.peer.name) is not peer_state:
             return
-        up = contact.asking is not None or contact.relayed is not None
-        self._set_peer_connected(contact.peer.name, up=up)
-        if came:
-            self._query_file_relay_consents(contact)
-        for other in self._contacts.values():
-            if other is contact or other.asking is not None:
+        up = peer_state.direct_stream is not None or peer_state.relayed_stream is not None
+        self._set_peer_connected(peer_state.peer.name, up=up)
+        if opened:
+            self._query_file_relay_consents(peer_state)
+        for other in self._peer_states.values():
+            if other is peer_state or other.direct_stream is not None:
                 continue
-            if came and contact.asking is not None:
-                other.stirred.set()
+            if opened and peer_state.direct_stream is not None:
+                other.relay_wakeup.set()
             elif not up and other.fault is not None and other.fault.fault is ConnectionFault.UNREACHABLE:
                 # Another relay may have come up during the pause.
-                other.arrived.set()
+                other.direct_wakeup.set()
 
-    def _query_file_relay_consents(self, contact: _PeerState) -> None:
-        """Ask possible relays whether they carry files, for `unwilling_relays`. Without a circuit, nobody is asked."""
+    def _query_file_relay_consents(self, peer_state: _PeerState) -> None:
+        """Ask possible relays whether they carry files, for `get_peers_without_file_relay`. Without a circuit, nobody is asked."""
         if self._nursery is None:
             return
         if self.get_relayed_peers():
-            for relay in [contact.peer_id] if contact.asking else self._list_relay_ids(contact):
+            for relay in (
+                [peer_state.peer_id] if peer_state.direct_stream else self._list_relay_ids(peer_state)
+            ):
                 self._nursery.start_soon(self._shared.consents.query_consent, relay)
 
-    def _remove_peer(self, name: PeerName, contact: _PeerState) -> None:
-        del self._contacts[name]
-        del self._by_id[contact.peer_id]
+    def _remove_peer(self, name: PeerName, peer_state: _PeerState) -> None:
+        del self._peer_states[name]
+        del self._by_id[peer_state.peer_id]
         self._set_peer_connected(name, up=False)
-        contact.scope.cancel()
-        for scope in (*contact.answering.values(), *contact.sending_files.values()):
+        peer_state.scope.cancel()
+        for scope in (*peer_state.request_server_scopes.values(), *peer_state.file_server_scopes.values()):
             scope.cancel()
-        if not self._shared.find_transports_with_peer(contact.peer_id):
-            self._swarm.members -= {contact.peer_id}
-            self._swarm.force_disconnect_peer(contact.peer_id)
+        if not self._shared.find_transports_with_peer(peer_state.peer_id):
+            self._swarm.members -= {peer_state.peer_id}
+            self._swarm.force_disconnect_peer(peer_state.peer_id)
 
     def interrupt_backoff(self, peer_id: PeerId) -> None:
         """End the pause before the next stream to a peer, because the peer has connected or has changed."""
-        contact = self._by_id.get(peer_id)
-        if contact is not None:
-            contact.arrived.set()
-            contact.stirred.set()
+        peer_state = self._by_id.get(peer_id)
+        if peer_state is not None:
+            peer_state.direct_wakeup.set()
+            peer_state.relay_wakeup.set()
             if get_direct_connection(self._swarm, peer_id) is not None:
                 # Our own dial may wait at a firewall. If it is nearly done, it still ends well.
-                contact.dialling.deadline = min(
-                    contact.dialling.deadline, trio.current_time() + DIRECT_FIRST_S
+                peer_state.dial_scope.deadline = min(
+                    peer_state.dial_scope.deadline, trio.current_time() + DIRECT_FIRST_S
                 )
 
     async def serve_request_stream(self, peer_id: PeerId, pipe: MuxedByteStream, *, relayed: bool) -> None:
         """Answer on a stream that a peer opened. Only the newest counts, because the peer gave up the older ones."""
-        contact = self._by_id.get(peer_id)
-        if contact is None:
+        peer_state = self._by_id.get(peer_id)
+        if peer_state is None:
             return
-        if relayed in contact.answering:
-            contact.answering[relayed].cancel()
+        if relayed in peer_state.request_server_scopes:
+            peer_state.request_server_scopes[relayed].cancel()
             # A relay can make a peer reopen its stream, so streams on circuits prove nothing about the peer.
             if not relayed:
-                contact.rivals.record_takeover()
+                peer_state.duplicate_key_detector.record_takeover()
         elif relayed:
-            contact.stirred.set()
-        elif contact.turned_away or (contact.relayed and contact.asking is None):
+            peer_state.relay_wakeup.set()
+        elif peer_state.rejections or (peer_state.relayed_stream and peer_state.direct_stream is None):
             # The peer has joined this coalition meanwhile, or another coalition has dialled it.
-            contact.arrived.set()
+            peer_state.direct_wakeup.set()
         with trio.CancelScope() as scope:
-            contact.answering[relayed] = scope
+            peer_state.request_server_scopes[relayed] = scope
             await pipe.widen_receive_window()
-            await ResponseStream(contact.peer.name, pipe, self._handler, self._bounds).run()
-        if contact.answering.get(relayed) is scope:
-            del contact.answering[relayed]
+            await ResponseStream(peer_state.peer.name, pipe, self._handler, self._limits).run()
+        if peer_state.request_server_scopes.get(relayed) is scope:
+            del peer_state.request_server_scopes[relayed]
 
     async def serve_file_stream(self, peer_id: PeerId, pipe: PacedStream, *, relayed: bool) -> None:
-        """As `answer_on`, for files."""
-        contact = self._by_id.get(peer_id)
-        if contact is None:
+        """As `serve_request_stream`, for files."""
+        peer_state = self._by_id.get(peer_id)
+        if peer_state is None:
             return
-        if relayed in contact.sending_files:
-            contact.sending_files[relayed].cancel()
-        bounds = replace(self._bounds, in_flight=FILE_REQUESTS_MAX)
-        with trio.CancelScope() as contact.sending_files[relayed]:
+        if relayed in peer_state.file_server_scopes:
+            peer_state.file_server_scopes[relayed].cancel()
+        limits = replace(self._limits, in_flight=FILE_REQUESTS_MAX)
+        with trio.CancelScope() as peer_state.file_server_scopes[relayed]:
             await pipe.write(ACCEPTED)
-            await ResponseStream(contact.peer.name, pipe, self._handle_file_request, bounds, waits=True).run()
+            await ResponseStream(
+                peer_state.peer.name, pipe, self._handle_file_request, limits, waits=True
+            ).run()
 
     async def _handle_file_request(self, peer: PeerName, payload: bytes) -> bytes:
         return await self._files_handler(peer, payload)
 
-    def _list_relay_ids(self, contact: _PeerState) -> list[PeerId]:
+    def _list_relay_ids(self, peer_state: _PeerState) -> list[PeerId]:
         """The relays of the circuits to a peer, and then the other nodes that may be able to relay."""
-        used = [circuit.neighbour for circuit in self._shared.circuits.list_circuits(contact.peer_id)]
-        return list(dict.fromkeys(used + [relay.peer_id for relay in self._list_candidate_relays(contact)]))
+        active_relays = [
+            circuit.neighbor for circuit in self._shared.circuits.list_circuits(peer_state.peer_id)
+        ]
+        return list(
+            dict.fromkeys(
+                active_relays + [relay.peer_id for relay in self._list_candidate_relays(peer_state)]
+            )
+        )
 
-    def _list_candidate_relays(self, contact: _PeerState) -> list[_PeerState]:
+    def _list_candidate_relays(self, peer_state: _PeerState) -> list[_PeerState]:
         return [
             c
-            for c in self._contacts.values()
-            if c.asking and self.has_active_peers(c.peer_id, contact.peer_id)
+            for c in self._peer_states.values()
+            if c.direct_stream and self.has_active_peers(c.peer_id, peer_state.peer_id)
         ]
 
     async def _find_file_route(
-        self, contact: _PeerState, nursery: trio.Nursery
+        self, peer_state: _PeerState, nursery: trio.Nursery
     ) -> tuple[INetConn | None, PeerName]:
         """The direct connection, or else a circuit through a relay that agrees, with the relay's name."""
-        circuits, peer_id = self._shared.circuits, contact.peer_id
-        if contact.asking is not None:
+        circuits, peer_id = self._shared.circuits, peer_state.peer_id
+        if peer_state.direct_stream is not None:
             return get_direct_connection(self._swarm, peer_id), ""
-        if contact.relayed is None:
-            raise RequestError(RequestFailureReason.UNREACHABLE, contact.peer.name)
-        for relay in self._list_relay_ids(contact):
+        if peer_state.relayed_stream is None:
+            raise RequestError(RequestFailureReason.UNREACHABLE, peer_state.peer.name)
+        for relay in self._list_relay_ids(peer_state):
             if await self._shared.consents.query_consent(relay):
                 await circuits.ensure_circuit(relay, peer_id, nursery, for_files=True)
                 if (circuit := circuits.find_circuit(peer_id, relay)) is not None:
@@ -572,83 +598,87 @@ class Libp2pTransport:
                     )
                     return circuit.conn, next(filter(None, names), "")
         # The circuit may have ended meanwhile.
-        name = self.get_relayed_peers().get(contact.peer.name, "")
+        name = self.get_relayed_peers().get(peer_state.peer.name, "")
         raise RequestError(
             RequestFailureReason.RELAY_UNWILLING if name else RequestFailureReason.UNREACHABLE,
-            contact.peer.name,
+            peer_state.peer.name,
             relay=name,
         )
 
-    async def _maintain_streams(self, contact: _PeerState) -> None:
+    async def _maintain_streams(self, peer_state: _PeerState) -> None:
         """Keep a stream open for requests to this peer, until it is no longer a peer."""
-        with contact.scope:
+        with peer_state.scope:
             async with trio.open_nursery() as nursery:
-                route = partial(self._find_file_route, contact, nursery)
+                route = partial(self._find_file_route, peer_state, nursery)
                 coalition = self.coalition or NO_COALITION
-                contact.files = FileRequestClient(contact.peer.name, coalition, self._bounds, nursery, route)
-                nursery.start_soon(self._maintain_relayed_stream, contact, nursery)
+                peer_state.files = FileRequestClient(
+                    peer_state.peer.name, coalition, self._limits, nursery, route
+                )
+                nursery.start_soon(self._maintain_relayed_stream, peer_state, nursery)
                 try:
-                    await self._maintain_direct_stream(contact)
+                    await self._maintain_direct_stream(peer_state)
                 finally:
                     # Requests for files see by this that the nursery takes no more streams.
                     nursery.cancel_scope.cancel()
 
-    async def _maintain_direct_stream(self, contact: _PeerState) -> None:
+    async def _maintain_direct_stream(self, peer_state: _PeerState) -> None:
         failures = 0
         while True:
-            contact.arrived = trio.Event()
-            began = trio.current_time()
-            ended_on: IMuxedConn | None = None
+            peer_state.direct_wakeup = trio.Event()
+            started_at = trio.current_time()
+            last_conn: IMuxedConn | None = None
             try:
-                await self._connect(contact)
+                await self._connect(peer_state)
                 try:
                     stream = await self._open_request_stream(
-                        contact, get_direct_connection(self._swarm, contact.peer_id)
+                        peer_state, get_direct_connection(self._swarm, peer_state.peer_id)
                     )
                 except TransportError:
-                    contact.turned_away += 1
+                    peer_state.rejections += 1
                     raise
-                contact.fault, contact.turned_away = None, 0
-                await self._run_direct_stream(contact, MuxedByteStream(stream))
-                ended_on = stream.muxed_conn
+                peer_state.fault, peer_state.rejections = None, 0
+                await self._run_direct_stream(peer_state, MuxedByteStream(stream))
+                last_conn = stream.muxed_conn
             except TransportError as exc:
-                _log.debug("no_stream", extra={"peer": contact.peer.name, "detail": str(exc)})
-            if contact.turned_away >= TURNED_AWAY_MIN:
-                contact.fault = PeerFault(ConnectionFault.TURNED_AWAY)
-            failures = 0 if trio.current_time() - began >= STEADY_S else failures + 1
-            if not (ended_on or contact.turned_away or any(c.asking for c in self._contacts.values())):
-                failures = min(failures, DOUBLINGS_ALONE_MAX)
-            await contact.wait_for_connection(self._compute_backoff_s(failures))
-            if ended_on is not None and not ended_on.is_closed:
-                self._taken_over.record_takeover()
+                _log.debug("no_stream", extra={"peer": peer_state.peer.name, "detail": str(exc)})
+            if peer_state.rejections >= REJECTIONS_MIN:
+                peer_state.fault = PeerFault(ConnectionFault.TURNED_AWAY)
+            failures = 0 if trio.current_time() - started_at >= STABLE_STREAM_S else failures + 1
+            if not (
+                last_conn or peer_state.rejections or any(c.direct_stream for c in self._peer_states.values())
+            ):
+                failures = min(failures, ISOLATED_DOUBLINGS_MAX)
+            await peer_state.wait_for_connection(self._compute_backoff_s(failures))
+            if last_conn is not None and not last_conn.is_closed:
+                self._own_key_detector.record_takeover()
 
-    async def _open_request_stream(self, contact: _PeerState, conn: INetConn | None) -> INetStream:
+    async def _open_request_stream(self, peer_state: _PeerState, conn: INetConn | None) -> INetStream:
         """Raises: TransportError: the peer refuses the stream, or has ended the connection."""
-        protocols = [NAMED_PROTOCOL] if self.coalition is not None else []
-        if self._shared.find_transports_with_peer(contact.peer_id)[:1] == [self]:
-            protocols.append(PROTOCOL)
+        protocols = [COALITION_REQUEST_PROTOCOL] if self.coalition is not None else []
+        if self._shared.find_transports_with_peer(peer_state.peer_id)[:1] == [self]:
+            protocols.append(LEGACY_REQUEST_PROTOCOL)
         stream = await open_stream(conn, protocols)
-        if self.coalition is not None and stream.get_protocol() == NAMED_PROTOCOL:
+        if self.coalition is not None and stream.get_protocol() == COALITION_REQUEST_PROTOCOL:
             await send_coalition_id(MuxedByteStream(stream), self.coalition)
         return stream
 
-    async def _connect(self, contact: _PeerState) -> None:
+    async def _connect(self, peer_state: _PeerState) -> None:
         """Wait for the peer's connection, or dial its addresses in turn. Raise `TransportError` if all fail."""
         if (
-            get_direct_connection(self._swarm, contact.peer_id) is None
-            and self._key > contact.peer.transport_key
+            get_direct_connection(self._swarm, peer_state.peer_id) is None
+            and self._key > peer_state.peer.transport_key
         ):
-            await contact.wait_for_connection(TURN_S)
-        if get_direct_connection(self._swarm, contact.peer_id) is not None:
+            await peer_state.wait_for_connection(DIAL_HEAD_START_S)
+        if get_direct_connection(self._swarm, peer_state.peer_id) is not None:
             return
         reasons: list[str] = []
         fault = PeerFault(ConnectionFault.UNREACHABLE)
-        for address in contact.peer.addresses:
+        for address in peer_state.peer.addresses:
             try:
-                with trio.fail_after(DIAL_S) as contact.dialling:
-                    await self._swarm.dial(address, contact.peer_id)
+                with trio.fail_after(DIAL_TIMEOUT_S) as peer_state.dial_scope:
+                    await self._swarm.dial(address, peer_state.peer_id)
             except (TransportError, trio.TooSlowError) as exc:
-                if get_direct_connection(self._swarm, contact.peer_id) is not None:
+                if get_direct_connection(self._swarm, peer_state.peer_id) is not None:
                     return
                 reasons.append(str(exc))
                 if isinstance(exc, PeerKeyMismatchError):
@@ -657,74 +687,77 @@ class Libp2pTransport:
                     fault = PeerFault(ConnectionFault.UNREACHABLE, str(exc))
             else:
                 return
-        contact.fault, contact.turned_away = fault, 0
+        peer_state.fault, peer_state.rejections = fault, 0
         raise TransportError(
             "; ".join(reasons) or "the peer has no address and has not connected to this node"
         )
 
-    async def _run_direct_stream(self, contact: _PeerState, stream: MuxedByteStream) -> None:
-        asking = RequestStream(contact.peer.name, stream, self._bounds)
+    async def _run_direct_stream(self, peer_state: _PeerState, stream: MuxedByteStream) -> None:
+        request_stream = RequestStream(peer_state.peer.name, stream, self._limits)
         try:
             await stream.widen_receive_window()
-            contact.asking = asking
-            self._handle_stream_change(contact, came=True)
-            await asking.run()
+            peer_state.direct_stream = request_stream
+            self._handle_stream_change(peer_state, opened=True)
+            await request_stream.run()
         finally:
-            contact.asking = None
-            self._handle_stream_change(contact, came=False)
-            contact.stirred.set()
-            if asking.silent:
-                self._swarm.force_disconnect_peer(contact.peer_id)
+            peer_state.direct_stream = None
+            self._handle_stream_change(peer_state, opened=False)
+            peer_state.relay_wakeup.set()
+            if request_stream.is_unresponsive:
+                self._swarm.force_disconnect_peer(peer_state.peer_id)
             await stream.reset_stream()
 
-    async def _maintain_relayed_stream(self, contact: _PeerState, nursery: trio.Nursery) -> None:
+    async def _maintain_relayed_stream(self, peer_state: _PeerState, nursery: trio.Nursery) -> None:
         """Keep a stream on a circuit, while there is none on a direct connection. A failure here is no fault."""
         failures = 0
         while True:
-            contact.stirred = trio.Event()
-            if contact.asking is not None:
-                await contact.stirred.wait()
-            elif (circuit := await self._obtain_circuit(contact, nursery)) is not None:
+            peer_state.relay_wakeup = trio.Event()
+            if peer_state.direct_stream is not None:
+                await peer_state.relay_wakeup.wait()
+            elif (circuit := await self._obtain_circuit(peer_state, nursery)) is not None:
                 with suppress(TransportError):
-                    await self._run_relayed_stream(contact, circuit)
-                if circuit.ended:
-                    contact.tried[circuit.neighbour] = trio.current_time()
-                    contact.stirred.set()
+                    await self._run_relayed_stream(peer_state, circuit)
+                if circuit.is_terminated:
+                    peer_state.relay_tried_at[circuit.neighbor] = trio.current_time()
+                    peer_state.relay_wakeup.set()
             with trio.move_on_after(self._compute_backoff_s(failures)):
-                await contact.stirred.wait()
-            failures = 0 if contact.stirred.is_set() else failures + 1
+                await peer_state.relay_wakeup.wait()
+            failures = 0 if peer_state.relay_wakeup.is_set() else failures + 1
 
-    async def _obtain_circuit(self, contact: _PeerState, nursery: trio.Nursery) -> Circuit | None:
+    async def _obtain_circuit(self, peer_state: _PeerState, nursery: trio.Nursery) -> Circuit | None:
         """Wait for the peer's circuit, or ask relays for one. The relay that was tried last is asked last."""
-        circuits, peer_id = self._shared.circuits, contact.peer_id
-        turn_s = TURN_S if self._key > contact.peer.transport_key else 0
-        with trio.move_on_after(DIRECT_FIRST_S + turn_s):
+        circuits, peer_id = self._shared.circuits, peer_state.peer_id
+        head_start_s = DIAL_HEAD_START_S if self._key > peer_state.peer.transport_key else 0
+        with trio.move_on_after(DIRECT_FIRST_S + head_start_s):
             while circuits.find_circuit(peer_id) is None:
-                await contact.stirred.wait()
-                contact.stirred = trio.Event()
-        relays = self._list_candidate_relays(contact)
+                await peer_state.relay_wakeup.wait()
+                peer_state.relay_wakeup = trio.Event()
+        relays = self._list_candidate_relays(peer_state)
         self._rng.shuffle(relays)
-        relays.sort(key=lambda c: (contact.tried.get(c.peer_id, -math.inf), not c.peer.addresses))
+        relays.sort(key=lambda c: (peer_state.relay_tried_at.get(c.peer_id, -math.inf), not c.peer.addresses))
         for relay in relays[:RELAYS_TRIED_MAX]:
             if circuits.find_circuit(peer_id) is None and get_direct_connection(self._swarm, peer_id) is None:
                 await circuits.ensure_circuit(relay.peer_id, peer_id, nursery)
-                contact.tried[relay.peer_id] = trio.current_time()
+                peer_state.relay_tried_at[relay.peer_id] = trio.current_time()
         return circuits.find_circuit(peer_id)
 
-    async def _run_relayed_stream(self, contact: _PeerState, circuit: Circuit) -> None:
-        stream = MuxedByteStream(await self._open_request_stream(contact, circuit.conn))
-        asking = RequestStream(contact.peer.name, stream, self._bounds)
+    async def _run_relayed_stream(self, peer_state: _PeerState, circuit: Circuit) -> None:
+        stream = MuxedByteStream(await self._open_request_stream(peer_state, circuit.conn))
+        request_stream = RequestStream(peer_state.peer.name, stream, self._limits)
         try:
             await stream.widen_receive_window()
             # The relay may be a peer of another coalition only.
-            if transports := self._shared.find_transports_with_peer(circuit.neighbour):
-                contact.relayed = (asking, str(transports[0].get_peer_name(circuit.neighbour)))
-                self._handle_stream_change(contact, came=True)
-                await asking.run()
+            if transports := self._shared.find_transports_with_peer(circuit.neighbor):
+                peer_state.relayed_stream = (
+                    request_stream,
+                    str(transports[0].get_peer_name(circuit.neighbor)),
+                )
+                self._handle_stream_change(peer_state, opened=True)
+                await request_stream.run()
         finally:
-            contact.relayed = None
-            self._handle_stream_change(contact, came=False)
-            if asking.silent:
+            peer_state.relayed_stream = None
+            self._handle_stream_change(peer_state, opened=False)
+            if request_stream.is_unresponsive:
                 circuit.terminate()
             await stream.reset_stream()
 

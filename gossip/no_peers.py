@@ -21,11 +21,11 @@ from comity.protocol.errors import ConfigError
 
 
 class NullTransport:
-    """Implements `RunningTransport` without connections. Peers that the node is given are never reached."""
+    """Implements `RunnableTransport` without connections. Peers that the node is given are never reached."""
 
     def __init__(self) -> None:
         # The sending ends are kept, because a subscription that ends is made again.
-        self._open: list[trio.MemorySendChannel[PeerEvent]] = []
+        self._send_channels: list[trio.MemorySendChannel[PeerEvent]] = []
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -57,7 +57,7 @@ class NullTransport:
 
     async def serve_invitee(
         self,
-        guest_key: bytes,  # noqa: ARG002
+        invitee_key: bytes,  # noqa: ARG002
         handler: InviteeHandler,  # noqa: ARG002
         via: PeerName | None = None,  # noqa: ARG002
         *,
@@ -85,5 +85,5 @@ class NullTransport:
 
     def subscribe(self) -> trio.MemoryReceiveChannel[PeerEvent]:
         send, receive = trio.open_memory_channel[PeerEvent](0)
-        self._open.append(send)
+        self._send_channels.append(send)
         return receive

@@ -31,7 +31,7 @@ from comity.protocol.errors import DecodeError, TransportError
 
 BATCH_BYTES: Final = 65_524
 """Frames that wait at the same time leave in one write, up to what yamux puts into one of its own frames."""
-REFUSALS_WAITING_MAX: Final = 256
+QUEUED_REFUSALS_MAX: Final = 256
 """Refusals that may wait to be read by the peer. A peer that goes on asking and never reads is disconnected."""
 SILENT_TIMEOUTS_MAX: Final = 3
 """Requests in a row that may time out without any data in between, before the connection is given up..."""
@@ -69,7 +69,7 @@ class _Outbox:
     def __init__(self, stream: ByteStream) -> None:
         self._stream = stream
         self._frames: deque[bytes] = deque()
-        self._in_write = 0
+        self._frames_being_written = 0
         self._writer = trio.lowlevel.ParkingLot()
         self.written = trio.lowlevel.ParkingLot()
         """Wakes its tasks after each write."""
@@ -77,7 +77,7 @@ class _Outbox:
     @property
     def backlog(self) -> int:
         """Frames that are not written yet."""
-        return len(self._frames) + self._in_write
+        return len(self._frames) + self._frames_being_written
 
     def enqueue_frame(self, frame: bytes) -> None:
         self._frames.append(frame)
@@ -85,8 +85,8 @@ class _Outbox:
 
     def remove_queued_frame(self, frame: bytes) -> None:
         """Remove a frame from the queue, if its writing has not begun."""
-        for index, waiting in enumerate(self._frames):
-            if waiting is frame:
+        for index, queued_frame in enumerate(self._frames):
+            if queued_frame is frame:
                 del self._frames[index]
                 return
 
@@ -100,9 +100,9 @@ class _Outbox:
             while frames and size + len(frames[0]) <= BATCH_BYTES:
                 size += len(frames[0])
                 batch.append(frames.popleft())
-            self._in_write = len(batch)
+            self._frames_being_written = len(batch)
             await self._stream.write(b"".join(batch))
-            self._in_write = 0
+            self._frames_being_written = 0
             # An idle stream must not keep its last answer in memory.
             batch.clear()
             self.written.unpark_all()
@@ -125,13 +125,13 @@ class RequestStream:
     """
 
     def __init__(self, peer: PeerName, stream: ByteStream, bounds: ConnectionLimits) -> None:
-        self.silent = False
+        self.is_unresponsive = False
         self._peer = peer
         self._stream = stream
-        self._bounds = bounds
+        self._limits = bounds
         self._outbox = _Outbox(stream)
         self._pending: dict[int, _PendingRequest] = {}
-        self._places = trio.Semaphore(bounds.in_flight, max_value=bounds.in_flight)
+        self._in_flight_slots = trio.Semaphore(bounds.in_flight, max_value=bounds.in_flight)
         self._next_id = 0
         self._silent_timeouts = 0
         self._silent_since = 0.0
@@ -152,35 +152,35 @@ class RequestStream:
 
     async def request(self, payload: bytes, timeout_s: float) -> bytes:
         """Ask once. See `Transport.request`."""
-        if len(payload) > self._bounds.frame_bytes:
+        if len(payload) > self._limits.frame_bytes:
             raise RequestError(
                 RequestFailureReason.TOO_LARGE,
                 self._peer,
                 f"the request is {len(payload)} bytes, which exceeds the size limit",
             )
-        answer: Frame | None = None
-        began = trio.current_time()
+        response: Frame | None = None
+        started_at = trio.current_time()
         with trio.move_on_after(max(0.0, timeout_s)) as deadline:
             # Nearly always fewer requests than allowed are open, and there is nothing to wait for.
             try:
-                self._places.acquire_nowait()
+                self._in_flight_slots.acquire_nowait()
             except trio.WouldBlock:
-                await self._places.acquire()
+                await self._in_flight_slots.acquire()
             try:
-                answer = await self._send_and_await_response(payload)
+                response = await self._send_and_await_response(payload)
             finally:
-                self._places.release()
+                self._in_flight_slots.release()
         if deadline.cancelled_caught:
-            self._record_timeout(began)
+            self._record_timeout(started_at)
             raise RequestError(
                 RequestFailureReason.TIMEOUT, self._peer, f"no response within {timeout_s:g} s"
             )
-        if answer is None:
+        if response is None:
             raise RequestError(RequestFailureReason.CLOSED, self._peer)
-        if answer.kind is FrameKind.FAILURE:
-            reason = _PEER_REASONS.get(answer.payload, RequestFailureReason.FAILED)
+        if response.kind is FrameKind.FAILURE:
+            reason = _PEER_REASONS.get(response.payload, RequestFailureReason.FAILED)
             raise RequestError(reason, self._peer, "reported by the peer")
-        return answer.payload
+        return response.payload
 
     async def _send_and_await_response(self, payload: bytes) -> Frame | None:
         if not self._open:
@@ -200,7 +200,7 @@ class RequestStream:
         return pending.answer
 
     async def _read_responses(self) -> None:
-        reader = FrameReader(self._bounds.frame_bytes)
+        reader = FrameReader(self._limits.frame_bytes)
         while data := await self._stream.read():
             self._silent_timeouts = 0
             for frame in reader.feed(data):
@@ -212,13 +212,13 @@ class RequestStream:
                     pending.answer = frame
                     pending.done.set()
 
-    def _record_timeout(self, began: float) -> None:
+    def _record_timeout(self, started_at: float) -> None:
         if self._silent_timeouts == 0:
-            self._silent_since = began
+            self._silent_since = started_at
         self._silent_timeouts += 1
-        long = trio.current_time() - self._silent_since >= SILENT_S_MIN
-        if long and self._silent_timeouts >= SILENT_TIMEOUTS_MAX:
-            self.silent = True
+        silent_long_enough = trio.current_time() - self._silent_since >= SILENT_S_MIN
+        if silent_long_enough and self._silent_timeouts >= SILENT_TIMEOUTS_MAX:
+            self.is_unresponsive = True
             self._scope.cancel()
 
 
@@ -238,13 +238,13 @@ class ResponseStream:
         *,
         waits: bool = False,
     ) -> None:
-        self._waits = waits
+        self._wait_when_busy = waits
         self._peer = peer
         self._stream = stream
         self._handler = handler
-        self._bounds = bounds
+        self._limits = bounds
         self._outbox = _Outbox(stream)
-        self._working = 0
+        self._active_handlers = 0
         self._scope = trio.CancelScope()
 
     async def run(self) -> None:
@@ -255,20 +255,20 @@ class ResponseStream:
                 await _run_stream_task(self._peer, self._scope, lambda: self._read_requests(nursery))
 
     async def _read_requests(self, nursery: trio.Nursery) -> None:
-        reader = FrameReader(self._bounds.frame_bytes)
+        reader = FrameReader(self._limits.frame_bytes)
         while data := await self._stream.read():
             for frame in reader.feed(data):
                 if frame.kind is not FrameKind.REQUEST:
                     raise DecodeError("received a response on an inbound stream")
-                if self._waits:
-                    while self._working + self._outbox.backlog >= self._bounds.in_flight:
+                if self._wait_when_busy:
+                    while self._active_handlers + self._outbox.backlog >= self._limits.in_flight:
                         await self._outbox.written.park()
                 # A request counts as open until its answer is written, so a peer that does not read gets no more work.
                 backlog = self._outbox.backlog
-                if self._working + backlog < self._bounds.in_flight:
-                    self._working += 1
+                if self._active_handlers + backlog < self._limits.in_flight:
+                    self._active_handlers += 1
                     nursery.start_soon(self._handle_request, frame)
-                elif backlog < REFUSALS_WAITING_MAX:
+                elif backlog < QUEUED_REFUSALS_MAX:
                     self._outbox.enqueue_frame(
                         _encode_failure_frame(frame.request_id, RequestFailureReason.BUSY)
                     )
@@ -276,31 +276,31 @@ class ResponseStream:
                     raise TransportError("the peer keeps sending requests without reading the responses")
 
     async def _handle_request(self, request: Frame) -> None:
-        answer: bytes | None = None
+        response: bytes | None = None
         try:
             with trio.move_on_after(HANDLER_S_MAX):
-                answer = await self._handler(self._peer, request.payload)
+                response = await self._handler(self._peer, request.payload)
         except Exception:  # noqa: BLE001  whatever a handler raises is its own fault, and must not end the stream
             _log.exception("handler_failed", extra={"peer": self._peer})
         finally:
-            self._working -= 1
-        if answer is None:
+            self._active_handlers -= 1
+        if response is None:
             frame = _encode_failure_frame(request.request_id, RequestFailureReason.FAILED)
-        elif len(answer) > self._bounds.frame_bytes:
-            detail = f"the response was not sent because it is too large ({len(answer)} bytes)"
+        elif len(response) > self._limits.frame_bytes:
+            detail = f"the response was not sent because it is too large ({len(response)} bytes)"
             _log.error("answer_too_large", extra={"peer": self._peer, "detail": detail})
             frame = _encode_failure_frame(request.request_id, RequestFailureReason.TOO_LARGE)
         else:
-            frame = encode_frame(Frame(FrameKind.RESPONSE, request.request_id, answer))
+            frame = encode_frame(Frame(FrameKind.RESPONSE, request.request_id, response))
         self._outbox.enqueue_frame(frame)
 
 
 async def _run_stream_task(
-    peer: PeerName, scope: trio.CancelScope, part: Callable[[], Awaitable[None]]
+    peer: PeerName, scope: trio.CancelScope, task: Callable[[], Awaitable[None]]
 ) -> None:
     """Run one part of a stream, and then cancel the others. An error of the network or the peer is logged."""
     try:
-        await part()
+        await task()
     except DecodeError as exc:
         _log.warning("stream_rules_broken", extra={"peer": peer, "detail": str(exc)})
     except TransportError as exc:

@@ -235,24 +235,24 @@ class PresenceTracker:
     """The connected peers and the subscribers to changes. All adapters share this part of the port."""
 
     def __init__(self) -> None:
-        self._up: set[PeerName] = set()
+        self._connected_peers: set[PeerName] = set()
         self._subscribers: list[trio.MemorySendChannel[PeerEvent]] = []
 
     def get_connected_peers(self) -> frozenset[PeerName]:
-        return frozenset(self._up)
+        return frozenset(self._connected_peers)
 
     def subscribe(self) -> trio.MemoryReceiveChannel[PeerEvent]:
-        sending, receiving = trio.open_memory_channel[PeerEvent](EVENTS_MAX)
-        for name in sorted(self._up):
-            sending.send_nowait(PeerEvent(name, up=True))
-        self._subscribers.append(sending)
-        return receiving
+        send_channel, receive_channel = trio.open_memory_channel[PeerEvent](EVENTS_MAX)
+        for name in sorted(self._connected_peers):
+            send_channel.send_nowait(PeerEvent(name, up=True))
+        self._subscribers.append(send_channel)
+        return receive_channel
 
     def set_peer_connected(self, peer: PeerName, *, up: bool) -> None:
         """Record a change and tell the subscribers; without a change nothing happens."""
-        if up == (peer in self._up):
+        if up == (peer in self._connected_peers):
             return
-        (self._up.add if up else self._up.discard)(peer)
+        (self._connected_peers.add if up else self._connected_peers.discard)(peer)
         event = PeerEvent(peer, up)
         for subscriber in tuple(self._subscribers):
             try:
@@ -264,7 +264,7 @@ class PresenceTracker:
 
 
 async def reject_file_request(peer: PeerName, payload: bytes) -> bytes:
-    """The handler of requests for files until `serve_files` sets another."""
+    """The handler of requests for files until `set_file_handler` sets another."""
     del payload
     await trio.lowlevel.checkpoint()
     raise RequestError(RequestFailureReason.FAILED, peer, "this node does not serve files")

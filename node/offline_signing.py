@@ -37,12 +37,13 @@ def open_stopped_node(
     Raises:
         ConfigError, StoreError: the node could not start either. `StoreInUseError`: it runs.
     """
-    house = read_node_directory(home)
+    directory = read_node_directory(home)
     # Log lines must not mix with the output of the command.
     with ExitStack() as stack, redirect_stdout(sys.stderr):
-        stores = {home.resolve_store_path(house.config.store): held} if held is not None else {}
+        stores = {home.resolve_store_path(directory.config.store): held} if held is not None else {}
         paths = {
-            part.home: part.home.resolve_store_path(house.config.store) for part in (house, *house.further)
+            coalition.home: coalition.home.resolve_store_path(directory.config.store)
+            for coalition in (directory, *directory.other_coalitions)
         }
         for path in paths.values():
             if path not in stores and path.exists():
@@ -51,27 +52,27 @@ def open_stopped_node(
         def open_coalition(contents: NodeDirectoryContents) -> CoalitionCore:
             if paths[contents.home] not in stores:
                 raise ConfigError(f"The store {paths[contents.home]} does not exist.")
-            for_command = replace(contents, is_for_command=True, may_have_ended=True)
+            for_command = replace(contents, is_for_command=True, allow_expired_certificate=True)
             return open_core(stores.__getitem__, SystemClock(), Metrics(), for_command)
 
-        opened, out = open_cores(open_coalition, house, {})
+        opened, unavailable = open_cores(open_coalition, directory, {})
         first, *others = (core for _, core in opened)
         for other in others:
             first.coalitions.add(other)
-        first.coalitions.out = [load_coverage(place) for place in out]
+        first.coalitions.unavailable = [load_coverage(coalition_home) for coalition_home in unavailable]
         sync_audit_mode(first)
-        yield {part.home: core for part, core in opened}
+        yield {coalition.home: core for coalition, core in opened}
 
 
-def prune_stopped_node(home: NodeDirectory, store: StorePruner, planned: PruningPlan) -> bool:
+def prune_stopped_node(home: NodeDirectory, store: StorePruner, plan: PruningPlan) -> bool:
     """Sign a pruning in the coalition `home`, and carry it out. Returns whether the disk got its space back.
 
     Raises:
         ConfigError, StoreError: the node cannot sign there. Nothing is removed.
     """
-    if not planned.rows:
-        return execute_pruning_plan(store, planned, bool)
-    with open_stopped_node(home, store.held) as cores:
+    if not plan.rows:
+        return execute_pruning_plan(store, plan, bool)
+    with open_stopped_node(home, store.locked_store) as cores:
         core = cores.get(home)
         if core is None or core.is_disk_reverted:
             problem = explain_signing_blocker(core) if core is not None else "the coalition cannot be opened"
@@ -79,6 +80,8 @@ def prune_stopped_node(home: NodeDirectory, store: StorePruner, planned: Pruning
                 "Nothing was removed, because the node cannot sign a record of the pruning:"
                 f" {problem.removesuffix('.')}. Run `comity node doctor`."
             )
-        sign = partial(write_control_record, core.store, core.identity.author, core.clock.now(), "pruned")
+        sign = partial(
+            write_control_record, core.store, core.identity.signing_identity, core.clock.now(), "pruned"
+        )
         # A key that has no log here has never had a certificate in the coalition, so it signs no report there either.
-        return execute_pruning_plan(store, planned, sign if core.log.origin else bool)
+        return execute_pruning_plan(store, plan, sign if core.log.origin else bool)

@@ -23,7 +23,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import build_peer_list, get_expired_peers, get_former_member_nodes
 from comity.node.core.service import CoalitionService
 from comity.node.intents.execution.out_of_date_versions import (
-    MISSING_S,
+    FETCH_MISSING_S,
     find_missing_out_of_date_versions,
     get_last_withdrawal_time,
 )
@@ -42,57 +42,63 @@ from comity.protocol.serialization.identifiers import get_member_id
 log = structlog.get_logger("comity.node")
 
 
-FOLLOW_EVERY_S: Final = 60.0
+REFRESH_INTERVAL_S: Final = 60.0
 """Seconds between two refreshes if nothing arrives. So the node notices within a minute when a certificate begins or
 ends, or when a suspension ends."""
-LOOK_EVERY_S: Final = 3.0
+POLL_INTERVAL_S: Final = 3.0
 """Seconds between two looks at the files with addresses."""
-FORGET_EVERY_S: Final = 3_600.0
+ERASE_INTERVAL_S: Final = 3_600.0
 
 
 @dataclass
 class PeriodicTasks:
     """Follows the governance records of one coalition."""
 
-    house: NodeDirectoryContents
+    directory: NodeDirectoryContents
     core: CoalitionCore
     service: CoalitionService
     transport: RunnableTransport
-    _stated: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]])
-    _held: set[bytes] = field(default_factory=set[bytes])
+    _announced_addresses: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]])
+    _present_versions: set[bytes] = field(default_factory=set[bytes])
 
     def get_listen_addresses(self) -> tuple[str, ...]:
         return self.transport.addresses
 
     def resolve_node_addresses(self) -> dict[str, tuple[str, ...]]:
         """Map node names to addresses: those in the settings, else of the coalition file and of the node itself."""
-        file = self.house.file
+        file = self.directory.file
         try:
-            file = read_coalition_file(self.house.home.coalition)
+            file = read_coalition_file(self.directory.home.coalition)
         except ConfigError as exc:
             # The file was sound when the node started. Until somebody repairs it, the addresses from that time are
             # used.
             log.warning("coalition_file_unreadable", detail=str(exc))
-        listed = {node.node: node.addresses for entry in file.members for node in entry.nodes}
-        return merge_addresses(listed, self._stated) | dict(self.house.config.peers)
+        listed_addresses = {node.node: node.addresses for entry in file.members for node in entry.nodes}
+        return merge_addresses(listed_addresses, self._announced_addresses) | dict(
+            self.directory.config.peers
+        )
 
     async def refresh(self) -> None:
         """Set the peers from the certificates in force, sign the audit mode, and write `governed.json`."""
         # The clock may have been set.
         await self.service.call(self.core.switch_to_latest_certificate)
-        own: tuple[str, ...] | None = None
+        own_addresses: tuple[str, ...] | None = None
         with suppress(ConfigError):
             # `comity node doctor` says what is wrong with the card.
-            own = read_card(self.house.home.card).addresses
-            await self.service.call(publish_addresses, self.core, own)
-        self._stated = await self.service.call(get_published_addresses, self.core)
+            own_addresses = read_card(self.directory.home.card).addresses
+            await self.service.call(publish_addresses, self.core, own_addresses)
+        self._announced_addresses = await self.service.call(get_published_addresses, self.core)
         addresses = self.resolve_node_addresses()
-        known: dict[str, tuple[str, ...]] = {}
-        for node, some in (addresses if own is None else addresses | {self.house.config.node: own}).items():
-            known[get_member_id(node)] = known.get(get_member_id(node), ()) + some
-        self.core.coalitions.addresses[self.core.coalition] = known
+        addresses_by_member: dict[str, tuple[str, ...]] = {}
+        for node, node_addresses in (
+            addresses if own_addresses is None else addresses | {self.directory.config.node: own_addresses}
+        ).items():
+            addresses_by_member[get_member_id(node)] = (
+                addresses_by_member.get(get_member_id(node), ()) + node_addresses
+            )
+        self.core.coalitions.addresses[self.core.coalition] = addresses_by_member
         peers = [] if self.core.has_left() else await self.service.call(build_peer_list, self.core, addresses)
-        self.service.former = await self.service.call(get_former_member_nodes, self.core)
+        self.service.former_peers = await self.service.call(get_former_member_nodes, self.core)
         await self.service.set_expired_peers(await self.service.call(get_expired_peers, self.core))
         try:
             self.transport.set_peers(peers)
@@ -106,16 +112,16 @@ class PeriodicTasks:
 
     async def _write_coalition_files(self) -> None:
         """Write epochs learned from other members into the home, so that its files match what the node decides by."""
-        learned = await self.service.call(GovernanceRecords.from_core, self.core)
-        if learned is None:
+        governance_records = await self.service.call(GovernanceRecords.from_core, self.core)
+        if governance_records is None:
             return
         try:
-            if update_coalition_files(self.house.home, learned):
-                log.info("coalition_written", epoch=len(learned.epochs) - 1)
+            if update_coalition_files(self.directory.home, governance_records):
+                log.info("coalition_written", epoch=len(governance_records.epochs) - 1)
             file = self._update_own_addresses()
             files = await self.service.call(build_proposal_files, self.core, file)
-            for draft in sync_proposal_files(self.house.home, files):
-                await self.service.call(self.core.choosing.receive_peer_draft, draft)
+            for draft in sync_proposal_files(self.directory.home, files):
+                await self.service.call(self.core.epoch_chooser.receive_peer_draft, draft)
         except (ConfigError, OSError) as exc:
             # The node decides by its store. The files are for people and for the next start, which adds newer epochs
             # from the store.
@@ -129,12 +135,14 @@ class PeriodicTasks:
         Raises:
             ConfigError: a file is unreadable, or cannot be written.
         """
-        home, own = self.house.home, self.house.config.node
+        home, own_node = self.directory.home, self.directory.config.node
         file, addresses = read_coalition_file(home.coalition), read_card(home.card).addresses
         members = tuple(
             replace(
                 entry,
-                nodes=tuple(replace(n, addresses=addresses) if n.node == own else n for n in entry.nodes),
+                nodes=tuple(
+                    replace(n, addresses=addresses) if n.node == own_node else n for n in entry.nodes
+                ),
             )
             for entry in file.members
         )
@@ -150,21 +158,22 @@ class PeriodicTasks:
         """
         changed = self.service.get_governance_change_event()
         while True:
-            with trio.move_on_after(FOLLOW_EVERY_S):
+            with trio.move_on_after(REFRESH_INTERVAL_S):
                 await changed.wait()
             has_changed, changed = changed.is_set(), self.service.get_governance_change_event()
             if has_changed or self.core is self.core.coalitions.first:
-                await expire_withdrawal_periods(self.service, self.house.home, math.inf)
+                await expire_withdrawal_periods(self.service, self.directory.home, math.inf)
             if not self.core.is_sole_member:
                 await self.service.fetch_missing_records(
-                    partial(find_missing_out_of_date_versions, self.core, self._held), MISSING_S
+                    partial(find_missing_out_of_date_versions, self.core, self._present_versions),
+                    FETCH_MISSING_S,
                 )
 
     def _get_watched_file_mtimes(self) -> list[int]:
         """When the files were last written that people and commands change while the node runs."""
         times: list[int] = []
-        home = self.house.home
-        for path in (home.card, home.coalition, home.left, home.observed):
+        home = self.directory.home
+        for path in (home.card, home.coalition, home.left_marker, home.audit_mode_file):
             with suppress(OSError):
                 times.append(path.stat().st_mtime_ns)
         return times
@@ -172,26 +181,26 @@ class PeriodicTasks:
     async def run_refresh_loop(self) -> None:
         """Refresh when an epoch, a certificate or a policy arrives, when addresses may be new, and every minute.
 
-        Each time, the node also withdraws its undecided intents that are overtaken. Every `FORGET_EVERY_S` seconds it
+        Each time, the node also withdraws its undecided intents that are overtaken. Every `ERASE_INTERVAL_S` seconds it
         erases withheld values that are too old. After a withdrawal it erases all earlier values, because it does not
         know which are the person's.
         """
-        forget_at, last_seen = trio.current_time(), 0
+        next_erase_at, last_seen = trio.current_time(), 0
         while True:
             withdrawn_at = await self.service.call(get_last_withdrawal_time, self.core)
-            if trio.current_time() >= forget_at or withdrawn_at > last_seen:
-                kept_since = self.core.clock.now() - self.house.config.withheld_days * DAY_S
+            if trio.current_time() >= next_erase_at or withdrawn_at > last_seen:
+                kept_since = self.core.clock.now() - self.directory.config.withheld_days * DAY_S
                 await self.service.call(
                     self.core.store.erase_withheld_values, max(kept_since, withdrawn_at + 1)
                 )
-                forget_at, last_seen = trio.current_time() + FORGET_EVERY_S, withdrawn_at
-            changed, written = self.service.get_governance_change_event(), self._get_watched_file_mtimes()
+                next_erase_at, last_seen = trio.current_time() + ERASE_INTERVAL_S, withdrawn_at
+            changed, mtimes = self.service.get_governance_change_event(), self._get_watched_file_mtimes()
             await self.service.run_and_log_errors("this node", self.refresh)
             if withdrawn := await self.service.call(withdraw_outdated_intents, self.core):
                 log.info("intents_withdrawn", intents=[intent.hex()[:16] for intent in withdrawn])
-            with trio.move_on_after(FOLLOW_EVERY_S):
+            with trio.move_on_after(REFRESH_INTERVAL_S):
                 while True:
-                    with trio.move_on_after(LOOK_EVERY_S):
+                    with trio.move_on_after(POLL_INTERVAL_S):
                         await changed.wait()
-                    if changed.is_set() or self._get_watched_file_mtimes() != written:
+                    if changed.is_set() or self._get_watched_file_mtimes() != mtimes:
                         break

@@ -33,7 +33,7 @@ class FileRetentionRule:
     name: str
     backup: Literal["copied", "large", "database", "left out"]
     restore: Literal["returns", "changes", "anew", "lost"]
-    why: str = ""
+    reason: str = ""
     _: KW_ONLY
     pruning: RetentionEffect = "stays"
     new_key: RetentionEffect = "stays"
@@ -43,7 +43,7 @@ class FileRetentionRule:
     @property
     def path_patterns(self) -> tuple[str, ...]:
         """The files of the first coalition lie in the home itself, and the others in their folders."""
-        return (self.name, f"{_FURTHER}/{self.name}") if self.per_coalition else (self.name,)
+        return (self.name, f"{_COALITION_DIRECTORY}/{self.name}") if self.per_coalition else (self.name,)
 
     def list_existing_files(self, home: Path) -> list[Path]:
         """Raises: OSError: a folder cannot be listed."""
@@ -68,7 +68,7 @@ class TableRetentionRule:
     withdrawal: RetentionEffect = "stays"
 
 
-_FURTHER: Final = "coalitions/[0-9a-f]{32}"
+_COALITION_DIRECTORY: Final = "coalitions/[0-9a-f]{32}"
 _KEY: Final = r"\.(pem|pub\.json)"
 _STORE: Final = r"store(-[0-9a-f]{32})?\.sqlite3"
 SHARED_KEY: Final = r"shared-[a-z][a-z0-9_]{0,63}(\.[0-9a-f]{32})?\.secret"
@@ -224,10 +224,10 @@ def find_file_retention_rule(name: str) -> FileRetentionRule | None:
 def _find_matching_paths(path: Path, parts: list[str]) -> list[Path]:
     if not parts:
         return [path]
-    inside = sorted(path.iterdir()) if path.is_dir() else []
+    entries = sorted(path.iterdir()) if path.is_dir() else []
     return [
         file
-        for entry in inside
+        for entry in entries
         if re.fullmatch(parts[0], entry.name)
         for file in _find_matching_paths(entry, parts[1:])
     ]

@@ -44,7 +44,7 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.peer_proxy import build_peer_connector
 from comity.node.node_dir.shared_files import SharedFileStore
 from comity.node.notify.change_polling import ChangeWatcher
-from comity.node.periodic_tasks import LOOK_EVERY_S, PeriodicTasks
+from comity.node.periodic_tasks import POLL_INTERVAL_S, PeriodicTasks
 from comity.node.pooling.site import Site
 from comity.node.startup import (
     NodeDirectoryContents,
@@ -104,29 +104,29 @@ TransportFactory = Callable[[NodeDirectoryContents, RequestHandler], RunnableTra
 StoreFactory = Callable[[Path], Store]
 
 
-def create_libp2p_transport(house: NodeDirectoryContents, handler: RequestHandler) -> RunnableTransport:
+def create_libp2p_transport(directory: NodeDirectoryContents, handler: RequestHandler) -> RunnableTransport:
     """Make the libp2p transport. It imports libp2p only here, because that takes seconds."""
     from comity.gossip.libp2p_gossip import GossipSettings
     from comity.gossip.libp2p_transport import Libp2pTransport
 
-    reconnect_libp2p_logger(house.config.log_level)
+    reconnect_libp2p_logger(directory.config.log_level)
     # The generator only spreads redialling over time.
     rng = Random()  # noqa: S311
     gossip = None
-    if house.config.gossip and house.file.coalition is not None:
+    if directory.config.gossip and directory.file.coalition is not None:
         gossip = GossipSettings(
-            build_coalition_topic(house.file.coalition), int(SystemClock().get_precise_time() * 1e9)
+            build_coalition_topic(directory.file.coalition), int(SystemClock().get_precise_time() * 1e9)
         )
     return Libp2pTransport(
-        house.transport_seed,
-        (house.config.listen,) if house.config.listen else (),
+        directory.transport_seed,
+        (directory.config.listen,) if directory.config.listen else (),
         handler,
         rng,
-        security=house.config.security,
+        security=directory.config.security,
         gossip=gossip,
-        coalition=house.file.coalition,
-        proxy=build_peer_connector(house.home.path, house.config),
-        relays_files=house.config.relay_tables,
+        coalition=directory.file.coalition,
+        proxy=build_peer_connector(directory.home.path, directory.config),
+        relays_files=directory.config.relay_tables,
     )
 
 
@@ -139,7 +139,7 @@ def open_sqlite_store(readiness: SystemdNotifier, path: Path) -> Store:
 
 
 async def run_node(
-    house: NodeDirectoryContents,
+    directory: NodeDirectoryContents,
     *,
     ready: Callable[[NodeReadyInfo], None],
     clock: Clock | None = None,
@@ -164,19 +164,19 @@ async def run_node(
         manager = readiness or SystemdNotifier()
         make_store = make_store or partial(open_sqlite_store, manager)
         await _run_with_restarts(
-            house, ready, clock or SystemClock(), make_store, make_transport, stop, manager, idle_s
+            directory, ready, clock or SystemClock(), make_store, make_transport, stop, manager, idle_s
         )
     except BaseExceptionGroup as group:
-        ours = _extract_comity_error(group)
-        if ours is None:
+        comity_error = _extract_comity_error(group)
+        if comity_error is None:
             raise
-        raise ours from group
+        raise comity_error from group
 
 
 def _extract_comity_error(group: BaseExceptionGroup[Any]) -> ComityError | None:
     """Return the Comity error that ended a node; None if an error of another kind is among the errors."""
-    errors, rest = group.split(ComityError)
-    if errors is None or (rest is not None and rest.split(trio.Cancelled)[1] is not None):
+    errors, other_errors = group.split(ComityError)
+    if errors is None or (other_errors is not None and other_errors.split(trio.Cancelled)[1] is not None):
         return None
     return cast("ComityError", _unwrap_exception_group(errors))
 
@@ -188,7 +188,7 @@ def _unwrap_exception_group(error: BaseException) -> BaseException:
 
 
 async def _run_with_restarts(
-    house: NodeDirectoryContents,
+    directory: NodeDirectoryContents,
     ready: Callable[[NodeReadyInfo], None],
     clock: Clock,
     make_store: StoreFactory,
@@ -198,26 +198,28 @@ async def _run_with_restarts(
     idle_s: float,
 ) -> None:
     metrics = Metrics()
-    worker = WorkerThread(f"comity {house.config.member}", metrics.call_seconds.observe)
-    opened: list[Store] = []
-    requests = AgentRequestStore(house.home.agent_requests, house.config.agents_days * DAY_S)
+    worker = WorkerThread(f"comity {directory.config.member}", metrics.call_seconds.observe)
+    open_stores: list[Store] = []
+    requests = AgentRequestStore(directory.home.agent_requests, directory.config.agents_days * DAY_S)
     failed: dict[NodeDirectory, str] = {}
-    ended: trio.Event | None = None
+    stop_requested: trio.Event | None = None
 
     def open_tracked_store(path: Path) -> Store:
-        opened.append(make_store(path))
-        return opened[-1]
+        open_stores.append(make_store(path))
+        return open_stores[-1]
 
     async def serve_until_stopped(node: _Node, signals: trio.Nursery) -> None:
-        nonlocal ended
+        nonlocal stop_requested
         await node.start(make_transport)
-        if ended is None:
+        if stop_requested is None:
             # This comes before `ready`: from then on, somebody may end the node.
-            ended = cast("trio.Event", await signals.start(watch_shutdown_signals)) if stop is None else stop
+            stop_requested = (
+                cast("trio.Event", await signals.start(watch_shutdown_signals)) if stop is None else stop
+            )
             ready(report := node.report_ready())
             readiness.notify_ready(f"{report.node} is running on epoch {report.epoch}")
             signals.start_soon(readiness.send_watchdog_pings)
-        await node.metrics_collector.wait_until_idle(idle_s, ended)
+        await node.metrics_collector.wait_until_idle(idle_s, stop_requested)
         readiness.notify_stopping()
         log.info("node_stopping")
         await node.sign_final_checkpoints()
@@ -230,24 +232,24 @@ async def _run_with_restarts(
                 node: _Node | None = None
                 try:
                     async with trio.open_nursery() as nursery:
-                        open_one = partial(open_core, open_tracked_store, clock, metrics)
-                        node = _Node(house, worker, metrics, nursery, open_one, requests, failed)
+                        open_coalition = partial(open_core, open_tracked_store, clock, metrics)
+                        node = _Node(directory, worker, metrics, nursery, open_coalition, requests, failed)
                         await serve_until_stopped(node, signals)
                 except Exception:
-                    if node is None or not node.has_given_up:
+                    if node is None or not node.is_restart_requested:
                         raise
                 await trio.lowlevel.checkpoint()
-                while opened:
+                while open_stores:
                     with suppress(StoreError):
-                        await worker.run(opened.pop().close)
-                house, clock = read_node_directory(house.home), RestartedClock(clock)
+                        await worker.run(open_stores.pop().close)
+                directory, clock = read_node_directory(directory.home), RestartedClock(clock)
     finally:
-        for store in opened:
+        for store in open_stores:
             await worker.run(store.close)
         await worker.run(requests.close)
         worker.close()
-        if opened:
-            log.info("node_stopped", node=house.config.node)
+        if open_stores:
+            log.info("node_stopped", node=directory.config.node)
 
 
 def _get_coalition_file_mtime(home: NodeDirectory) -> int:
@@ -261,9 +263,9 @@ def _get_coalition_file_mtime(home: NodeDirectory) -> int:
 class _CoalitionComponents:
     """The node's part in one coalition."""
 
-    upkeep: PeriodicTasks
+    periodic_tasks: PeriodicTasks
     transport: InstrumentedTransport
-    attendance: PeerTracker
+    peer_tracker: PeerTracker
     watch: ChangeWatcher
     witnessing: WitnessTask
 
@@ -278,29 +280,29 @@ class _Node:
         _out: the coalitions that are out, each with the time of its file. A new file is tried again.
     """
 
-    house: NodeDirectoryContents
+    directory: NodeDirectoryContents
     worker: WorkerThread
     metrics: Metrics
     nursery: trio.Nursery
-    open: Callable[[NodeDirectoryContents], CoalitionCore]
+    open_coalition: Callable[[NodeDirectoryContents], CoalitionCore]
     agent_requests: AgentRequestStore
     failed: dict[NodeDirectory, str]
-    has_given_up: bool = False
-    _out: dict[NodeDirectory, tuple[CoalitionCoverage, int]] = field(
+    is_restart_requested: bool = False
+    _unavailable: dict[NodeDirectory, tuple[CoalitionCoverage, int]] = field(
         default_factory=dict[NodeDirectory, tuple[CoalitionCoverage, int]]
     )
     _services: dict[NodeDirectory, CoalitionService] = field(
         default_factory=dict[NodeDirectory, CoalitionService]
     )
-    _parts: dict[CoalitionService, _CoalitionComponents] = field(
+    _components: dict[CoalitionService, _CoalitionComponents] = field(
         default_factory=dict[CoalitionService, _CoalitionComponents]
     )
     _contexts: dict[bytes, RequestContext] = field(default_factory=dict[bytes, "RequestContext"])
-    _shown: dict[str, WebUiCoalition] = field(default_factory=dict[str, "WebUiCoalition"])
+    _web_ui_coalitions: dict[str, WebUiCoalition] = field(default_factory=dict[str, "WebUiCoalition"])
     _inviting: dict[str, InvitingCoalition] = field(default_factory=dict[str, InvitingCoalition])
-    _has_no_port: bool = False
-    _served: trio.Event = field(default_factory=trio.Event)
-    _joining: trio.Lock = field(default_factory=trio.Lock)
+    _is_opening_port: bool = False
+    _servers_started: trio.Event = field(default_factory=trio.Event)
+    _join_lock: trio.Lock = field(default_factory=trio.Lock)
 
     @property
     def first_service(self) -> CoalitionService:
@@ -308,56 +310,65 @@ class _Node:
 
     async def start(self, make_transport: TransportFactory) -> None:
         """Open every coalition, and start the servers. No step is decided before all policies are known."""
-        cores, out = await self.worker.run(partial(open_cores, self.open, self.house, self.failed))
+        cores, unavailable = await self.worker.run(
+            partial(open_cores, self.open_coalition, self.directory, self.failed)
+        )
         services = {
-            await self.worker.run(partial(self._register_core, house, core)): house for house, core in cores
+            await self.worker.run(partial(self._register_core, directory, core)): directory
+            for directory, core in cores
         }
-        for home, problem in out.items():
+        for home, problem in unavailable.items():
             await self.worker.run(partial(self._mark_unavailable, home, problem))
         await self.worker.run(partial(repair_coalition_stores, self.first_service.core))
         self.first_service.core.coalitions.agent_requests = self.agent_requests
         self.nursery.start_soon(self.runners.run)
         # Only in this coalition does the node gossip with nodes of earlier releases.
-        leading = next(
-            (other for other in services if not (other.core.is_sole_member or services[other].is_past)),
+        primary_service = next(
+            (
+                other
+                for other in services
+                if not (other.core.is_sole_member or services[other].is_former_coalition)
+            ),
             self.first_service,
         )
-        handler = instrument_handler(leading.handle_request, self.metrics)
-        transport = InstrumentedTransport(make_transport(services[leading], handler), self.metrics)
-        await self._start_coalition(services.pop(leading), leading, transport)
-        for service, house in services.items():
-            await self._start_coalition(house, service)
+        handler = instrument_handler(primary_service.handle_request, self.metrics)
+        transport = InstrumentedTransport(make_transport(services[primary_service], handler), self.metrics)
+        await self._start_coalition(services.pop(primary_service), primary_service, transport)
+        for service, directory in services.items():
+            await self._start_coalition(directory, service)
         self.invitations.resume()
         # A period may have ended while the node was down.
-        await expire_withdrawal_periods(leading, self.house.home)
+        await expire_withdrawal_periods(primary_service, self.directory.home)
         await self._start_servers()
-        self._served.set()
+        self._servers_started.set()
         self.nursery.start_soon(self._poll_for_joined_coalitions)
         self.nursery.start_soon(self.sharing.run_reconciliation_loop, self.first_service)
         self.nursery.start_soon(self.sharing.partner_terms.poll, lambda: self._services)
 
-    def _register_core(self, house: NodeDirectoryContents, core: CoalitionCore) -> CoalitionService:
+    def _register_core(self, directory: NodeDirectoryContents, core: CoalitionCore) -> CoalitionService:
         """Put a core beside the others. Runs in the worker's thread."""
         service, others = CoalitionService(core, self.worker), list(self._services.values())
         if others:
             self.first_service.core.coalitions.add(core)
-        service.beside = others
+        service.other_services = others
         for other in others:
-            other.beside = [*other.beside, service]
-        self._services = {**self._services, house.home: service}
-        self._out.pop(house.home, None)
-        core.coalitions.out = [reach for reach, _ in self._out.values()]
+            other.other_services = [*other.other_services, service]
+        self._services = {**self._services, directory.home: service}
+        self._unavailable.pop(directory.home, None)
+        core.coalitions.unavailable = [coverage for coverage, _ in self._unavailable.values()]
         return service
 
     def _mark_unavailable(self, home: NodeDirectory, problem: str) -> None:
         """Hold back all steps that a coalition has a say on, and say why. Runs in the worker's thread."""
-        reach = msgspec.structs.replace(load_coverage(home), problem=problem)
-        self._out[home] = reach, _get_coalition_file_mtime(home)
-        self.first_service.core.coalitions.out = [note for note, _ in self._out.values()]
-        log.error("coalition_out", name=reach.name, detail=problem)
+        coverage = msgspec.structs.replace(load_coverage(home), problem=problem)
+        self._unavailable[home] = coverage, _get_coalition_file_mtime(home)
+        self.first_service.core.coalitions.unavailable = [
+            other_coverage for other_coverage, _ in self._unavailable.values()
+        ]
+        log.error("coalition_out", name=coverage.name, detail=problem)
         # Commands read the reason there. The disk may be full.
         with suppress(ConfigError):
-            write_coverage_file(home, reach)
+            write_coverage_file(home, coverage)
 
     def _restart_without(self, home: NodeDirectory, error: Exception) -> None:
         """Have the node restart without the failed coalition, if it is a member of another that has not failed.
@@ -367,21 +378,38 @@ class _Node:
         cause = _unwrap_exception_group(error)
         if isinstance(cause, StoreError):
             files = (
-                (part, (part.resolve_store_path(self.house.config.store), part.reach))
-                for part in self._services
+                (
+                    coalition_home,
+                    (
+                        coalition_home.resolve_store_path(self.directory.config.store),
+                        coalition_home.governed_assets_file,
+                    ),
+                )
+                for coalition_home in self._services
             )
-            home = next((part for part, paths in files if any(str(p) in str(cause) for p in paths)), home)
-        left = [other.core for part, other in self._services.items() if part not in {home, *self.failed}]
-        if any(core.coalitions.get_membership_status(core) == "member" for core in left):
+            home = next(
+                (
+                    coalition_home
+                    for coalition_home, paths in files
+                    if any(str(p) in str(cause) for p in paths)
+                ),
+                home,
+            )
+        remaining_cores = [
+            other.core
+            for coalition_home, other in self._services.items()
+            if coalition_home not in {home, *self.failed}
+        ]
+        if any(core.coalitions.get_membership_status(core) == "member" for core in remaining_cores):
             if not isinstance(cause, ComityError):
                 log.exception("coalition_failed", name=self._services[home].core.name)  # noqa: LOG004  the caller handles it
             self.failed.setdefault(home, describe_coalition_error(cause))
-            self.has_given_up = True
+            self.is_restart_requested = True
             self.nursery.cancel_scope.cancel()
 
     async def _start_coalition(
         self,
-        house: NodeDirectoryContents,
+        directory: NodeDirectoryContents,
         service: CoalitionService,
         transport: InstrumentedTransport | None = None,
     ) -> None:
@@ -389,101 +417,112 @@ class _Node:
         core = service.core
         if transport is None:
             handler = instrument_handler(service.handle_request, self.metrics)
-            transport = next(iter(self._parts.values())).transport.with_coalition(core.coalition, handler)
-        outside = [OutsideWitness(core, it.key, it.url, it.monitor) for it in house.config.witness_outside]
-        part = _CoalitionComponents(
-            PeriodicTasks(house, core, service, transport),
+            transport = next(iter(self._components.values())).transport.with_coalition(
+                core.coalition, handler
+            )
+        external_witnesses = [
+            OutsideWitness(core, it.key, it.url, it.monitor) for it in directory.config.witness_outside
+        ]
+        components = _CoalitionComponents(
+            PeriodicTasks(directory, core, service, transport),
             transport,
             PeerTracker(core.clock),
             ChangeWatcher(service),
-            WitnessTask(service, outside, by_partners=house.config.witness_partners),
+            WitnessTask(service, external_witnesses, by_partners=directory.config.witness_partners),
         )
-        self._parts[service] = part
-        await self.nursery.start(self._run_coalition_tasks, house, service)
+        self._components[service] = components
+        await self.nursery.start(self._run_coalition_tasks, directory, service)
         self._inviting[core.coalition.hex()] = InvitingCoalition(
-            service, transport, part.upkeep.resolve_node_addresses
+            service, transport, components.periodic_tasks.resolve_node_addresses
         )
         self._contexts[core.coalition] = self._build_request_context(service)
-        if house.config.page_listen:
+        if directory.config.page_listen:
             from comity.node.web_ui.app import WebUiCoalition
 
-            self._shown[core.coalition.hex()] = WebUiCoalition(
+            self._web_ui_coalitions[core.coalition.hex()] = WebUiCoalition(
                 service,
-                part.watch,
-                part.upkeep.get_listen_addresses,
-                part.attendance.get_connections,
+                components.watch,
+                components.periodic_tasks.get_listen_addresses,
+                components.peer_tracker.get_connections,
                 self.runners,
                 self.site,
             )
 
     async def _run_coalition_tasks(
-        self, house: NodeDirectoryContents, service: CoalitionService, *, task_status: trio.TaskStatus[None]
+        self,
+        directory: NodeDirectoryContents,
+        service: CoalitionService,
+        *,
+        task_status: trio.TaskStatus[None],
     ) -> None:
         """Run the tasks of one coalition, until one of them fails."""
         LANE.set(service)
         try:
             async with trio.open_nursery() as nursery:
-                await self._start_tasks(nursery, house, service)
+                await self._start_tasks(nursery, directory, service)
                 task_status.started()
         except Exception as exc:
-            if not self._has_no_port:
-                self._restart_without(house.home, exc)
+            if not self._is_opening_port:
+                self._restart_without(directory.home, exc)
             raise
 
     async def _start_tasks(
-        self, nursery: trio.Nursery, house: NodeDirectoryContents, service: CoalitionService
+        self, nursery: trio.Nursery, directory: NodeDirectoryContents, service: CoalitionService
     ) -> None:
-        part, config = self._parts[service], house.config
-        transport = part.transport
-        nursery.start_soon(part.attendance.watch, transport, config.node)
+        components, config = self._components[service], directory.config
+        transport = components.transport
+        nursery.start_soon(components.peer_tracker.watch, transport, config.node)
         notifier = self._build_notifier(service) if config.notify_webhook else None
         if notifier is not None:
             await notifier.capture_baseline()
         if config.openlineage_url:
             from comity.node.notify.lineage_sender import LineageSender
 
-            await nursery.start(LineageSender(service, config.openlineage_url, house.openlineage_token).run)
-        await part.upkeep.refresh()
+            await nursery.start(
+                LineageSender(service, config.openlineage_url, directory.openlineage_token).run
+            )
+        await components.periodic_tasks.refresh()
         # All coalitions share the port. A failure to open it does not count against this coalition.
-        self._has_no_port = len(self._parts) == 1
+        self._is_opening_port = len(self._components) == 1
         await nursery.start(transport.run)
-        self._has_no_port = False
+        self._is_opening_port = False
         await nursery.start(service.run, transport)
         transport.set_file_handler(partial(self.sharing.handle_file_request, service))
         if transport.gossip is not None and config.gossip:
             await nursery.start(GossipTask(service, transport.gossip).run)
-        nursery.start_soon(part.watch.run)
+        nursery.start_soon(components.watch.run)
         if notifier is not None:
             nursery.start_soon(self._send_webhook_notifications, notifier)
-        nursery.start_soon(part.upkeep.run_refresh_loop)
-        nursery.start_soon(part.upkeep.run_withdrawal_period_checks)
+        nursery.start_soon(components.periodic_tasks.run_refresh_loop)
+        nursery.start_soon(components.periodic_tasks.run_withdrawal_period_checks)
         nursery.start_soon(run_voucher_collectors, service)
-        nursery.start_soon(self._run_witness_task, part.witnessing)
+        nursery.start_soon(self._run_witness_task, components.witnessing)
         nursery.start_soon(self._serve_pooled_queries, service)
 
     async def _serve_pooled_queries(self, service: CoalitionService) -> None:
         # The runner of a site needs the local API.
-        await self._served.wait()
-        service.replying = partial(self.site.handle_response_request, service)
+        await self._servers_started.wait()
+        service.handle_pooled_query = partial(self.site.handle_response_request, service)
         await self.site.run_background_tasks(service)
 
     async def _run_witness_task(self, witnessing: WitnessTask) -> None:
         # The witnesses of one coalition may be the members of another.
-        await self._served.wait()
+        await self._servers_started.wait()
         await witnessing.run()
 
     async def sign_final_checkpoints(self) -> None:
         """Sign the last checkpoint of each log."""
         async with trio.open_nursery() as nursery:
-            for part in self._parts.values():
-                nursery.start_soon(part.witnessing.publish_final_checkpoint)
+            for components in self._components.values():
+                nursery.start_soon(components.witnessing.publish_final_checkpoint)
 
     async def open_joined_coalitions(self) -> None:
         """Open the coalitions that the home has joined meanwhile, and those that are out and have a new file."""
-        async with self._joining:
-            for home in self.house.home.list_coalitions():
+        async with self._join_lock:
+            for home in self.directory.home.list_coalitions():
                 if home in self._services or (
-                    home in self._out and self._out[home][1] == _get_coalition_file_mtime(home)
+                    home in self._unavailable
+                    and self._unavailable[home][1] == _get_coalition_file_mtime(home)
                 ):
                     continue
                 self.failed.pop(home, None)
@@ -501,8 +540,8 @@ class _Node:
         try:
             for service in self._services.values():
                 update_covered_assets_file(service.core)
-            house = read_joined_coalition(self.house, home)
-            return house, self._register_core(house, self.open(house))
+            directory = read_joined_coalition(self.directory, home)
+            return directory, self._register_core(directory, self.open_coalition(directory))
         except Exception as exc:  # noqa: BLE001  a damaged store can cause any error
             log.error("coalition_not_opened", detail=describe_coalition_error(exc))  # noqa: TRY400  it says why
             self._mark_unavailable(home, describe_coalition_error(exc))
@@ -511,33 +550,37 @@ class _Node:
     async def _poll_for_joined_coalitions(self) -> None:
         """Notice a coalition even if the command that joined it has not reached the node."""
         while True:
-            await trio.sleep(LOOK_EVERY_S)
+            await trio.sleep(POLL_INTERVAL_S)
             await self.open_joined_coalitions()
 
     def report_ready(self) -> NodeReadyInfo:
         """Log that the node is ready, and return the facts for the program that has started it."""
-        config, home, core = self.house.config, self.house.home, self.first_service.core
-        node, coalition, epoch = config.node, core.coalition.hex(), core.holdings.epoch.number
+        config, home, core = self.directory.config, self.directory.home, self.first_service.core
+        node, coalition, epoch = config.node, core.coalition.hex(), core.record_set.epoch.number
         log.info("node_ready", node=node, coalition=coalition, epoch=epoch, version=__version__)
-        listens = self._parts[self.first_service].upkeep.get_listen_addresses()
-        return NodeReadyInfo(config.member, node, coalition, epoch, listens, home.socket.absolute())
+        listen_addresses = self._components[self.first_service].periodic_tasks.get_listen_addresses()
+        return NodeReadyInfo(config.member, node, coalition, epoch, listen_addresses, home.socket.absolute())
 
     @cached_property
     def metrics_collector(self) -> MetricsExporter:
         return MetricsExporter(
             self.metrics,
             self.first_service,
-            stores=lambda: [home.resolve_store_path(self.house.config.store) for home in self._services],
+            stores=lambda: [home.resolve_store_path(self.directory.config.store) for home in self._services],
             queue=lambda: self.worker.pending_count,
-            known=lambda: sum(part.transport.known for part in self._parts.values()),
+            known=lambda: sum(
+                components.transport.known_peer_count for components in self._components.values()
+            ),
             seen=lambda service: (
-                part.attendance.get_connections() if (part := self._parts.get(service)) else {}
+                components.peer_tracker.get_connections()
+                if (components := self._components.get(service))
+                else {}
             ),
         )
 
     @cached_property
     def runners(self) -> RunnerManager:
-        return RunnerManager(self.house.home, self.house.config)
+        return RunnerManager(self.directory.home, self.directory.config)
 
     @cached_property
     def site(self) -> Site:
@@ -545,28 +588,30 @@ class _Node:
 
     @cached_property
     def sharing(self) -> ShareService:
-        return ShareService(SharedFileStore(self.house.home.shared_files, self.house.config.shares_bytes_max))
+        return ShareService(
+            SharedFileStore(self.directory.home.shared_files, self.directory.config.shares_bytes_max)
+        )
 
     @cached_property
     def invitations(self) -> InvitationServer:
-        return InvitationServer(self.house.home, self._inviting, self.nursery)
+        return InvitationServer(self.directory.home, self._inviting, self.nursery)
 
     def _build_request_context(self, service: CoalitionService) -> RequestContext:
         """The values that both servers of the API share, for one coalition."""
-        part = self._parts[service]
+        components = self._components[service]
         dependencies = ApiDependencies(
-            self.house.config,
-            self.house.tokens,
-            part.upkeep.resolve_node_addresses,
-            part.upkeep.get_listen_addresses,
-            part.attendance.get_connections,
+            self.directory.config,
+            self.directory.tokens,
+            components.periodic_tasks.resolve_node_addresses,
+            components.periodic_tasks.get_listen_addresses,
+            components.peer_tracker.get_connections,
             self.metrics_collector,
             lambda role: self.web_ui.create_login_link(role),  # noqa: PLW0108  the page is made when it is needed
-            part.upkeep.house.home,
+            components.periodic_tasks.directory.home,
             self._contexts,
             self.open_joined_coalitions,
             self.runners,
-            part.witnessing,
+            components.witnessing,
             self.invitations,
             self.site,
             self.sharing,
@@ -577,12 +622,12 @@ class _Node:
         """Serve the API on the home's socket. Serve workers (over TLS), metrics and the page if the settings say so."""
         from comity.node.api.app import create_app, create_worker_app
 
-        config, context = self.house.config, self._contexts[self.first_service.core.coalition]
-        await self.nursery.start(serve_on_socket, create_app(context), self.house.home.socket)
+        config, context = self.directory.config, self._contexts[self.first_service.core.coalition]
+        await self.nursery.start(serve_on_socket, create_app(context), self.directory.home.socket)
         if config.workers_listen:
             from comity.node.api.worker_port import WorkerApiServer
 
-            workers = WorkerApiServer(self.house.home, config, context.core.clock)
+            workers = WorkerApiServer(self.directory.home, config, context.core.clock)
             host, port = await self.nursery.start(workers.serve, create_worker_app(context))
             log.info("workers_served", host=host, port=port)
         if config.metrics_listen:
@@ -604,12 +649,12 @@ class _Node:
         from comity.node.web_ui.reports import ReportGenerator
         from comity.node.web_ui.sessions import SessionStore
 
-        config = self.house.config
+        config = self.directory.config
         sessions = SessionStore(trio.current_time, hours=config.page_session_hours)
-        provider = OidcProvider(self.house.home.path, config) if config.login_issuer else None
-        reports = ReportGenerator(self.house.home.path)
+        provider = OidcProvider(self.directory.home.path, config) if config.login_issuer else None
+        reports = ReportGenerator(self.directory.home.path)
         return WebUi(
-            self._shown,
+            self._web_ui_coalitions,
             self.metrics_collector.count_request,
             config.page_address,
             sessions,
@@ -620,19 +665,19 @@ class _Node:
     def _build_notifier(self, service: CoalitionService) -> Notifier:
         from comity.node.notify.notifications import Notifier
 
-        part = self._parts[service]
+        components = self._components[service]
         return Notifier(
             service,
-            part.watch,
-            self.house.config,
+            components.watch,
+            self.directory.config,
             lambda: self.web_ui.address,
-            part.attendance.get_connections,
+            components.peer_tracker.get_connections,
         )
 
     async def _send_webhook_notifications(self, notifier: Notifier) -> None:
         from comity.node.notify.webhook import Webhook
 
         # Its messages have links to the page.
-        await self._served.wait()
-        url, secret = self.house.config.notify_webhook, self.house.notify_secret
+        await self._servers_started.wait()
+        url, secret = self.directory.config.notify_webhook, self.directory.notify_secret
         await notifier.run(Webhook(url, secret, self.metrics_collector.count_notification))

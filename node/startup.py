@@ -52,7 +52,7 @@ from comity.node.telemetry.metrics import Metrics
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import ComityError, ConfigError, StoreError, VerificationError
-from comity.protocol.limits import ASK_AHEAD_S
+from comity.protocol.limits import VOTE_REQUEST_AHEAD_S
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
@@ -83,10 +83,10 @@ class NodeDirectoryContents:
     notify_secret: bytes = field(default=b"", repr=False)
     openlineage_token: bytes = field(default=b"", repr=False)
     ballot_seeds: tuple[bytes, ...] = field(default=(), repr=False)
-    further: tuple[NodeDirectoryContents, ...] = ()
-    is_past: bool = False
+    other_coalitions: tuple[NodeDirectoryContents, ...] = ()
+    is_former_coalition: bool = False
     unreadable: tuple[tuple[NodeDirectory, ConfigError], ...] = ()
-    may_have_ended: bool = False
+    allow_expired_certificate: bool = False
     is_for_command: bool = False
 
 
@@ -121,11 +121,19 @@ def read_node_directory(home: NodeDirectory) -> NodeDirectoryContents:
     )
     if not home.has_multiple_coalitions:
         return first
-    present = [part.home for part in list_active_memberships(home)]
-    own, *further = (
-        replace(first, home=part.home, file=part.file, is_past=part.home not in present) for part in joined
+    active_homes = [membership.home for membership in list_active_memberships(home)]
+    primary, *others = (
+        replace(
+            first,
+            home=membership.home,
+            file=membership.file,
+            is_former_coalition=membership.home not in active_homes,
+        )
+        for membership in joined
     )
-    return replace(own, further=tuple(further), unreadable=tuple(find_unreadable_coalitions(home).items()))
+    return replace(
+        primary, other_coalitions=tuple(others), unreadable=tuple(find_unreadable_coalitions(home).items())
+    )
 
 
 def read_joined_coalition(first: NodeDirectoryContents, home: NodeDirectory) -> NodeDirectoryContents:
@@ -138,14 +146,14 @@ def read_joined_coalition(first: NodeDirectoryContents, home: NodeDirectory) -> 
         first,
         home=home,
         file=read_coalition_file(home.coalition),
-        further=(),
-        is_past=False,
-        may_have_ended=True,
+        other_coalitions=(),
+        is_former_coalition=False,
+        allow_expired_certificate=True,
     )
 
 
 def open_core(
-    make_store: Callable[[Path], Store], clock: Clock, metrics: Metrics, house: NodeDirectoryContents
+    make_store: Callable[[Path], Store], clock: Clock, metrics: Metrics, directory: NodeDirectoryContents
 ) -> CoalitionCore:
     """Open the store of a coalition, and build the core on it. Runs in the worker's thread.
 
@@ -153,17 +161,17 @@ def open_core(
         ConfigError: as `build_core`. The store is closed again.
         StoreError: the disk failed, or another process holds the store.
     """
-    path = house.home.resolve_store_path(house.config.store)
+    path = directory.home.resolve_store_path(directory.config.store)
     store = make_store(path)
     try:
         # The file may exist and be empty: an earlier process may have ended right after making it.
-        if _is_store_empty(store) and _has_run_before(house):
+        if _is_store_empty(store) and _has_run_before(directory):
             log.warning("store_made_anew", store=str(path))
             store.mark_as_copy(clock.now())
-        store.committed = metrics.commit_seconds.observe
-        core = build_core(house, store, clock, metrics)
-        if house.home.within and not house.home.run_marker.exists():
-            write_file(house.home.run_marker, b"")
+        store.on_commit = metrics.commit_seconds.observe
+        core = build_core(directory, store, clock, metrics)
+        if directory.home.coalition_dir_name and not directory.home.run_marker.exists():
+            write_file(directory.home.run_marker, b"")
         update_covered_assets_file(core)
     except Exception:
         with suppress(StoreError):
@@ -173,8 +181,8 @@ def open_core(
 
 
 def open_cores(
-    open_one: Callable[[NodeDirectoryContents], CoalitionCore],
-    house: NodeDirectoryContents,
+    open_coalition: Callable[[NodeDirectoryContents], CoalitionCore],
+    directory: NodeDirectoryContents,
     failed: Mapping[NodeDirectory, str],
 ) -> tuple[list[tuple[NodeDirectoryContents, CoalitionCore]], dict[NodeDirectory, str]]:
     """Open the coalitions of a home. Return those that are open, and for each other one the reason.
@@ -185,35 +193,40 @@ def open_cores(
     Raises:
         ConfigError, StoreError: as `open_core`, if no coalition is left in which the node could decide.
     """
-    houses = [part for part in (house, *house.further) if part.home not in failed]
-    if not house.home.has_multiple_coalitions:
-        return [(house, open_one(house))], {}
+    coalitions = [
+        coalition for coalition in (directory, *directory.other_coalitions) if coalition.home not in failed
+    ]
+    if not directory.home.has_multiple_coalitions:
+        return [(directory, open_coalition(directory))], {}
     cores: dict[NodeDirectory, CoalitionCore] = {}
-    errors: dict[NodeDirectory, Exception] = dict(house.unreadable)
+    errors: dict[NodeDirectory, Exception] = dict(directory.unreadable)
 
     def try_open_core(contents: NodeDirectoryContents) -> None:
         try:
-            cores[contents.home] = open_one(contents)
+            cores[contents.home] = open_coalition(contents)
             errors.pop(contents.home, None)
         except Exception as exc:  # noqa: BLE001  a damaged store can cause any error
             errors[contents.home] = exc
 
-    for home_contents in houses:
+    for home_contents in coalitions:
         try_open_core(home_contents)
-    if not any(part.home in cores and not part.is_past for part in houses):
+    if not any(coalition.home in cores and not coalition.is_former_coalition for coalition in coalitions):
         # If all certificates have ended, the clock may be wrong. Then nothing must be written.
         home, error = next(
-            iter(errors.items()), (house.home, ConfigError(failed.get(house.home, "it failed earlier")))
+            iter(errors.items()),
+            (directory.home, ConfigError(failed.get(directory.home, "it failed earlier"))),
         )
-        kind = StoreError if isinstance(error, StoreError) else ConfigError
-        raise kind(
+        error_type = StoreError if isinstance(error, StoreError) else ConfigError
+        raise error_type(
             f"Cannot open the coalition {load_coverage(home).name}: {describe_coalition_error(error)}"
         ) from error
-    for home_contents in houses:
+    for home_contents in coalitions:
         if isinstance(errors.get(home_contents.home), CertificateExpiredError):
-            try_open_core(replace(home_contents, may_have_ended=True))
-    out = {home: describe_coalition_error(error) for home, error in errors.items()} | dict(failed)
-    return [(part, cores[part.home]) for part in houses if part.home in cores], out
+            try_open_core(replace(home_contents, allow_expired_certificate=True))
+    unavailable = {home: describe_coalition_error(error) for home, error in errors.items()} | dict(failed)
+    return [
+        (coalition, cores[coalition.home]) for coalition in coalitions if coalition.home in cores
+    ], unavailable
 
 
 def describe_coalition_error(error: BaseException) -> str:
@@ -228,15 +241,15 @@ def describe_coalition_error(error: BaseException) -> str:
 class _NodeDirectoryCore(InstrumentedCore):
     """A core that adds the asset of each own version that it admits to the home's note of its reach."""
 
-    keeper: CoverageFileUpdater | None = None
+    covered_assets_tracker: CoverageFileUpdater | None = None
 
     def _admit_to_record_set(self, offered: list[SignedRecord], source: str) -> AdmissionResult:
         admission = super()._admit_to_record_set(offered, source)
-        own = (record for record in admission.admitted if record.member == self.identity.member)
-        if self.keeper is not None:
+        own_records = (record for record in admission.admitted if record.member == self.identity.member)
+        if self.covered_assets_tracker is not None:
             with _reraise_as_store_error():
-                self.keeper.add_assets(
-                    version.body.asset for version in filter_by_body_type(MaterializationRecord, own)
+                self.covered_assets_tracker.add_assets(
+                    version.body.asset for version in filter_by_body_type(MaterializationRecord, own_records)
                 )
         return admission
 
@@ -247,9 +260,9 @@ def update_covered_assets_file(core: CoalitionCore) -> None:
     Raises:
         StoreError: the note cannot be written. The node must not go on with a note that says too little.
     """
-    if isinstance(core, _NodeDirectoryCore) and core.keeper is not None:
+    if isinstance(core, _NodeDirectoryCore) and core.covered_assets_tracker is not None:
         with _reraise_as_store_error():
-            core.keeper.sync_with_policies(core)
+            core.covered_assets_tracker.sync_with_policies(core)
 
 
 @contextmanager
@@ -260,63 +273,67 @@ def _reraise_as_store_error() -> Generator[None]:
         raise StoreError(str(exc)) from exc
 
 
-def _has_run_before(house: NodeDirectoryContents) -> bool:
+def _has_run_before(directory: NodeDirectoryContents) -> bool:
     """Return whether this organization may have run a node before, here or elsewhere.
 
     Such a node may have written records that a new store lacks.
     """
-    own = (
+    own_certificates = (
         cert
-        for cert in house.file.get_records_by_kind("node_certificate")
-        if cert.header.member == house.config.member
+        for cert in directory.file.get_records_by_kind("node_certificate")
+        if cert.header.member == directory.config.member
     )
-    return house.home.run_marker.exists() or len({decode_body(cert, NodeCertificate).key for cert in own}) > 1
+    return (
+        directory.home.run_marker.exists()
+        or len({decode_body(cert, NodeCertificate).key for cert in own_certificates}) > 1
+    )
 
 
 def build_core(
-    house: NodeDirectoryContents, store: Store, clock: Clock, metrics: Metrics | None = None
+    directory: NodeDirectoryContents, store: Store, clock: Clock, metrics: Metrics | None = None
 ) -> CoalitionCore:
     """Build the node's core on its store, and admit the records of the coalition file. Runs in the worker's thread.
 
     Raises:
         ConfigError: file, store, keys and clock do not match.
     """
-    config, file = house.config, house.file
-    signer = SigningKey.from_seed(house.node_seed)
+    config, file = directory.config, directory.file
+    signer = SigningKey.from_seed(directory.node_seed)
     coalition = file.coalition
     if coalition is None or not file.epochs:
-        raise ConfigError(f"{house.home.coalition}: the coalition has not been created yet.")
+        raise ConfigError(f"{directory.home.coalition}: the coalition has not been created yet.")
     epochs = _merge_epoch_chains(file, store.find_by_kind("epoch", coalition=coalition))
     certificates = [
         *file.get_records_by_kind("node_certificate"),
         *store.find_by_kind("node_certificate", coalition=coalition, member=config.member),
     ]
     certificate = find_node_certificate(certificates, config.node, signer.public_key, clock.now())
-    if certificate is None and house.is_past:
+    if certificate is None and directory.is_former_coalition:
         # The node signs nothing that counts there any more, so its keys may have changed since.
         certificate = next((cert for cert in certificates if cert.header.member == config.member), None)
     if certificate is None:
         raise ConfigError(
-            f"There is no certificate for {config.node} that matches the key in {house.home.get_key_path(NODE_KEY)}."
+            f"There is no certificate for {config.node} that matches the key in"
+            f" {directory.home.get_key_path(NODE_KEY)}."
             " Create one with `comity coalition sign FILE`, then install it with `comity coalition join"
             " FILE`."
         )
-    if not house.is_past:
+    if not directory.is_former_coalition:
         try:
             _require_plausible_clock(clock.now(), certificate, epochs)
         except CertificateExpiredError as exc:
-            if not house.may_have_ended:
+            if not directory.allow_expired_certificate:
                 raise
             # As in a node that runs while its certificate ends: its records are known, and its votes do not count.
-            _log_expired_certificate(house, exc)
-    author = SigningIdentity(
-        config.member, signer, derive_salt_key(house.node_seed), certificate.id, coalition
+            _log_expired_certificate(directory, exc)
+    signing_identity = SigningIdentity(
+        config.member, signer, derive_salt_key(directory.node_seed), certificate.id, coalition
     )
-    earlier = tuple(SigningKey.from_seed(seed) for seed in house.ballot_seeds)
-    identity = NodeIdentity(config.member, config.node, author, config.automation, earlier)
-    own = NodeLog(identity, store, clock)
-    has_stopped = _has_stopped_signing(house, own, signer.key_id)
-    _start_or_verify_log(house, own, store, certificates, clock.now(), may_sign=not has_stopped)
+    earlier_keys = tuple(SigningKey.from_seed(seed) for seed in directory.ballot_seeds)
+    identity = NodeIdentity(config.member, config.node, signing_identity, config.automation, earlier_keys)
+    own_log = NodeLog(identity, store, clock)
+    has_stopped = _has_stopped_signing(directory, own_log, signer.key_id)
+    _start_or_verify_log(directory, own_log, store, certificates, clock.now(), may_sign=not has_stopped)
     store.put((*file.get_records_by_kind("commit"), *epochs), durable=True)
     try:
         core = _NodeDirectoryCore(
@@ -326,65 +343,65 @@ def build_core(
             clock,
             ENGINES,
             epochs,
-            callbacks=_build_callbacks(house.home),
+            callbacks=_build_callbacks(directory.home),
             catches_up=True,
         )
     except VerificationError as exc:
-        raise ConfigError(f"{house.home.coalition} failed verification: {exc}") from exc
-    core.was_set_back, core.renewing = has_stopped, format_renew_command(house.home)
+        raise ConfigError(f"{directory.home.coalition} failed verification: {exc}") from exc
+    core.was_disk_reverted, core.key_renewal_command = has_stopped, format_renew_command(directory.home)
     admission = core.admit_records(record for record in file.records if record.header.kind != "epoch")
     if admission.rejected:
-        raise ConfigError(f"{house.home.coalition} failed verification: {admission.rejected[0][1]}")
-    chain = core.holdings.epochs.values()
+        raise ConfigError(f"{directory.home.coalition} failed verification: {admission.rejected[0][1]}")
+    chain = core.record_set.epochs.values()
     if not any(config.member in epoch.members for epoch in chain):
         raise ConfigError(
-            f"{config.member} is not a member of the coalition as of epoch {core.holdings.epoch.number}."
+            f"{config.member} is not a member of the coalition as of epoch {core.record_set.epoch.number}."
         )
-    if config.member not in core.holdings.epoch.members:
+    if config.member not in core.record_set.epoch.members:
         # The node still shows what it has, and exports bundles.
-        log.warning("member_left", member=config.member, epoch=core.holdings.epoch.number, name=core.name)
-    resume_proposals(core, house.home)
+        log.warning("member_left", member=config.member, epoch=core.record_set.epoch.number, name=core.name)
+    resume_proposals(core, directory.home)
     determine_loss_start_time(core)
-    if not house.is_past and not house.is_for_command:
+    if not directory.is_former_coalition and not directory.is_for_command:
         core.resume_intents()
-    attach_restore_history(core.restored, house.home)
-    core.keeper = CoverageFileUpdater(house.home)
-    core.home = house.home.path
-    core.set_shares(read_shares(house.home).values())
-    core.partner_shares = read_partner_shares(house.home)
+    attach_restore_history(core.restore_state, directory.home)
+    core.covered_assets_tracker = CoverageFileUpdater(directory.home)
+    core.home = directory.home.path
+    core.set_shares(read_shares(directory.home).values())
+    core.partner_shares = read_partner_shares(directory.home)
     return core
 
 
-def _log_expired_certificate(house: NodeDirectoryContents, error: CertificateExpiredError) -> None:
-    if not house.is_for_command:
-        log.error("coalition_out", name=house.file.name, detail=str(error))
+def _log_expired_certificate(directory: NodeDirectoryContents, error: CertificateExpiredError) -> None:
+    if not directory.is_for_command:
+        log.error("coalition_out", name=directory.file.name, detail=str(error))
 
 
 def _build_callbacks(home: NodeDirectory) -> CoreCallbacks:
     return CoreCallbacks(
         read_audit_mode=SignedAuditMode(home),
-        has_left=home.left.exists,
+        has_left=home.left_marker.exists,
         handle_key_request=lambda core, request: sealing_keys.handle_peer_key_request(core, home, request),
         handle_voucher_request=vouchers.handle_voucher_request,
         can_roll_back_to=can_roll_back_to,
     )
 
 
-def _has_stopped_signing(house: NodeDirectoryContents, own: NodeLog, key: bytes) -> bool:
+def _has_stopped_signing(directory: NodeDirectoryContents, own_log: NodeLog, key: bytes) -> bool:
     """Return whether the node's key signs nothing more. A new key in the place of such a key counts as a restore."""
     # The command notes it, too. But it may have been interrupted, or have run before a witness answered.
-    record_revert_as_restore(house.home, house.config, key)
-    has_stopped = is_key_stopped_by_revert(house.home, house.config, key)
-    if has_stopped and not own.origin and not house.is_past:
+    record_revert_as_restore(directory.home, directory.config, key)
+    has_stopped = is_key_stopped_by_revert(directory.home, directory.config, key)
+    if has_stopped and not own_log.origin and not directory.is_former_coalition:
         # The first record of a log would need a signature.
-        refusal = build_disk_reverted_error(format_renew_command(house.home))
+        refusal = build_disk_reverted_error(format_renew_command(directory.home))
         raise ConfigError(join_sentences(refusal.message, refusal.hint))
     return has_stopped
 
 
 def _start_or_verify_log(
-    house: NodeDirectoryContents,
-    own: NodeLog,
+    directory: NodeDirectoryContents,
+    own_log: NodeLog,
     store: Store,
     certificates: Sequence[SignedRecord],
     now: int,
@@ -394,27 +411,33 @@ def _start_or_verify_log(
     """Begin or check the log of the node's key, unless that key has never had a certificate in the coalition."""
     ordered = sorted(certificates, key=lambda certificate: (certificate.header.at, certificate.header.number))
     bodies = (decode_body(record, NodeCertificate) for record in ordered)
-    of_node = [body for body in bodies if body.node == house.config.node]
-    store.node_keys = frozenset(compute_key_id(body.key) for body in of_node)
-    key = SigningKey.from_seed(house.node_seed).public_key
-    if not (own.origin or may_sign) or not any(body.key == key for body in of_node):
+    node_certificates = [body for body in bodies if body.node == directory.config.node]
+    store.node_keys = frozenset(compute_key_id(body.key) for body in node_certificates)
+    key = SigningKey.from_seed(directory.node_seed).public_key
+    if not (own_log.origin or may_sign) or not any(body.key == key for body in node_certificates):
         return
-    is_lost = house.home.run_marker.exists() and _is_store_empty(store)
+    is_lost = directory.home.run_marker.exists() and _is_store_empty(store)
     # Each restore gives the node a new key. The node may have joined with that key, or an earlier log may name it.
-    used = {compute_key_id(of_node[0].key), *(earlier.key for earlier in own.logs)}
+    used = {compute_key_id(node_certificates[0].key), *(earlier.key for earlier in own_log.logs)}
     unused = {node_key.hex() for node_key in store.node_keys - used}
-    noted = max(
+    last_logged_restore = max(
         [0, *(int(note.parameters.get("restored", 0)) for note in list_control_records(store, "log_begins"))]
     )
     # A damaged note names no key.
-    since = [r for r in read_restores(house.home) if r.at > noted and unused and r.key in {"", *unused}]
-    restored = (min(restore.backup for restore in since), since[-1].at) if since else None
-    if restored and not (own.origin or is_lost) and any(restore.set_back for restore in since):
+    new_restores = [
+        r
+        for r in read_restores(directory.home)
+        if r.at > last_logged_restore and unused and r.key in {"", *unused}
+    ]
+    restored = (
+        (min(restore.backup for restore in new_restores), new_restores[-1].at) if new_restores else None
+    )
+    if restored and not (own_log.origin or is_lost) and any(restore.set_back for restore in new_restores):
         # A disk snapshot keeps the identity of the file, and the node may have run on it for a while.
         store.mark_as_copy(now)
-        lost = max(restored[0], of_node[0].not_before) - MARGIN_S
-        store.save(RecordLossRow(house.file.coalition or b"", store.incarnation, lost))
-    own.start_or_verify(of_node, is_lost=is_lost, restored=restored)
+        lost_from = max(restored[0], node_certificates[0].not_before) - MARGIN_S
+        store.save(RecordLossRow(directory.file.coalition or b"", store.incarnation, lost_from))
+    own_log.start_or_verify(node_certificates, is_lost=is_lost, restored=restored)
 
 
 def _is_store_empty(store: Store) -> bool:
@@ -425,8 +448,8 @@ def _merge_epoch_chains(file: CoalitionFile, stored: Sequence[SignedRecord]) -> 
     """Return the epochs of the coalition file, followed by newer epochs from the store."""
     known = {record.header.number: record for record in stored}
     for record in file.epochs:
-        held = known.setdefault(record.header.number, record)
-        if held.id != record.id:
+        existing = known.setdefault(record.header.number, record)
+        if existing.id != record.id:
             raise ConfigError(
                 f"The store and the coalition file have different records for epoch {record.header.number}."
                 " One of them belongs to a different coalition or was tampered with."
@@ -441,8 +464,8 @@ def _require_plausible_clock(now: int, certificate: SignedRecord, epochs: tuple[
     """Check the clock against signed dates: if the clock is wrong, no vote of this node counts."""
     body = decode_body(certificate, NodeCertificate)
     if not body.not_before <= now < body.not_after:
-        kind = CertificateExpiredError if now >= body.not_after else ConfigError
-        raise kind(
+        error_type = CertificateExpiredError if now >= body.not_after else ConfigError
+        raise error_type(
             f"This node's certificate is valid from {format_utc_timestamp(body.not_before)} to"
             f" {format_utc_timestamp(body.not_after)},"
             f" but the system time is {format_utc_timestamp(now)}. Correct the clock, or renew the certificate with"
@@ -450,7 +473,7 @@ def _require_plausible_clock(now: int, certificate: SignedRecord, epochs: tuple[
         )
     # The node waits for a later epoch that has not begun. Before epoch 0 there is no coalition.
     started = decode_epoch(epochs[0]).started
-    if now < started - ASK_AHEAD_S:
+    if now < started - VOTE_REQUEST_AHEAD_S:
         raise ConfigError(
             f"The system time, {format_utc_timestamp(now)}, is earlier than the coalition's creation time,"
             f" {format_utc_timestamp(started)}. Correct the clock."

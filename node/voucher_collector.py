@@ -16,7 +16,7 @@ import structlog
 import trio
 
 from comity.attestation.state_machines.requester import RevoteRequested
-from comity.attestation.state_machines.tracked_intent import UNDECIDED
+from comity.attestation.state_machines.tracked_intent import UNDECIDED_STATUSES
 from comity.attestation.state_machines.voucher_lookup import iter_valid_vouchers
 from comity.attestation.state_machines.voucher_planning import CrossingCheck, PendingVoucher, VoucherPlanner
 from comity.node.access_checks.authorization import AccessDeniedError, AccessGrant, authorize_access
@@ -25,8 +25,8 @@ from comity.node.core.heads import list_environment_heads
 from comity.node.core.peer_requests import handle_peer_request
 from comity.node.core.service import PULL_TIMEOUT_S, CoalitionService
 from comity.node.core.voucher_state import (
-    CARRIED,
-    LACKS_KEPT_MAX,
+    MISSING_REASONS_MAX,
+    VOUCHED_VERSIONS_KEY,
     iter_inputs_to_vouch,
     list_recognized_source_cores,
 )
@@ -38,18 +38,18 @@ from comity.protocol.bodies.outcome import Cause
 from comity.protocol.decision_inputs.vouchers import VoucherCandidate
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import ProblemFrame, VoucherRequestFrame, decode_response, encode_frame
-from comity.protocol.limits import ASK_BACKOFF_S_MAX, ASK_BACKOFF_S_MIN
+from comity.protocol.limits import VOTE_REQUEST_BACKOFF_S_MAX, VOTE_REQUEST_BACKOFF_S_MIN
 
 log = structlog.get_logger("comity.node")
 
-LOOK_EVERY_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 """Seconds between two looks at whether something has changed. A look costs nothing if nothing has."""
-ROUND_EVERY_S: Final = 600.0
+FULL_ROUND_INTERVAL_S: Final = 600.0
 """The longest time between two rounds over all versions. An owner's agreement can end by time alone."""
-RENEWED_DAYS: Final = 90
+RENEWAL_DAYS: Final = 90
 """Days for which the node renews the vouchers behind a version that is no longer the newest. Results that are made
 from it need them to cross further."""
-AT_ONCE: Final = 64
+BATCH_SIZE: Final = 64
 """Versions, and crossings, that are looked at before the worker does something else."""
 
 
@@ -69,60 +69,73 @@ class _VoucherCollector:
 
     upper: CoalitionService
     lower: CoalitionService
-    _crossed: list[_CrossCoalitionVersion] = field(default_factory=list[_CrossCoalitionVersion])
+    _versions: list[_CrossCoalitionVersion] = field(default_factory=list[_CrossCoalitionVersion])
     _crossings: dict[tuple[bytes, str], tuple[VoucherCandidate, ...]] = field(
         default_factory=dict[tuple[bytes, str], tuple[VoucherCandidate, ...]]
     )
     """By intent and asset: the partitions of one step share their crossings."""
-    _place: int = 0
-    _logged: deque[str] = field(default_factory=lambda: deque[str](maxlen=LACKS_KEPT_MAX))
-    _vouchers: int = -1
+    _read_position: int = 0
+    _logged_reasons: deque[str] = field(default_factory=lambda: deque[str](maxlen=MISSING_REASONS_MAX))
+    _voucher_count: int = -1
     """The number of vouchers that had arrived when `_doubted` was found."""
-    _doubted: frozenset[bytes] = frozenset()
+    _pre_restore_vouchers: frozenset[bytes] = frozenset()
     _connected: frozenset[str] = frozenset()
-    _seen: object = None
-    _due: float = 0.0
-    _pause: float = 0.0
+    _last_state: object = None
+    _next_round_at: float = 0.0
+    _retry_delay_s: float = 0.0
     """Seconds until the next try if a voucher could not be collected; otherwise 0."""
 
     @property
     def _carrier(self) -> VoucherPlanner:
         return VoucherPlanner(
-            self.lower.core.holdings, self.upper.core.holdings, self.upper.core.identity.author
+            self.lower.core.record_set, self.upper.core.record_set, self.upper.core.identity.signing_identity
         )
 
-    async def run_due_rounds(self, *, is_called: bool) -> None:
+    async def run_due_rounds(self, *, is_requested: bool) -> None:
         """Make the rounds that are due."""
-        if is_called:
+        if is_requested:
             await self._run_collection_round([])
         upper, lower = self.upper.core, self.lower.core
-        if self._vouchers != (count := upper.carried.arrived["voucher"]):
-            self._vouchers, self._doubted = count, await self.upper.call(self._find_pre_restore_vouchers)
+        if self._voucher_count != (count := upper.voucher_state.arrival_counts["voucher"]):
+            self._voucher_count, self._pre_restore_vouchers = (
+                count,
+                await self.upper.call(self._find_pre_restore_vouchers),
+            )
         if self._connected != (connected := self.lower.get_connected_members()):
             self._connected = connected
-            if self._pause:
+            if self._retry_delay_s:
                 # A member that is back may say that it is starting. It is asked again soon.
-                self._pause = self._due = 0.0
-        seen = (
-            (upper.holdings.epoch.id, upper.carried.arrived["transition"], self._doubted),
-            (lower.holdings.epoch.id, lower.carried.arrived.total()),
+                self._retry_delay_s = self._next_round_at = 0.0
+        current_state = (
+            (
+                upper.record_set.epoch.id,
+                upper.voucher_state.arrival_counts["transition"],
+                self._pre_restore_vouchers,
+            ),
+            (lower.record_set.epoch.id, lower.voucher_state.arrival_counts.total()),
         )
-        if seen != self._seen or trio.current_time() >= self._due:
-            self._seen, self._due = seen, trio.current_time() + ROUND_EVERY_S
+        if current_state != self._last_state or trio.current_time() >= self._next_round_at:
+            self._last_state, self._next_round_at = current_state, trio.current_time() + FULL_ROUND_INTERVAL_S
             while await self.upper.call(self._load_next_version_batch):
                 pass
             crossings: list[VoucherCandidate] = []
-            for at in range(0, len(self._crossed), AT_ONCE):
+            for at in range(0, len(self._versions), BATCH_SIZE):
                 crossings += await self.upper.call(
-                    self._list_crossings_to_renew, self._crossed[at : at + AT_ONCE]
+                    self._list_crossings_to_renew, self._versions[at : at + BATCH_SIZE]
                 )
-            await self._run_collection_round(crossings, self._doubted)
+            await self._run_collection_round(crossings, self._pre_restore_vouchers)
 
     def _find_pre_restore_vouchers(self) -> frozenset[bytes]:
         """The own vouchers from before a restore. The node cannot watch over crossings that the backup lacks."""
-        core, restores = self.upper.core, self.upper.core.restored.read()
-        own = iter_valid_vouchers(core.holdings, core.identity.member, core.clock.now()) if restores else ()
-        vouchers = (held.record for held in own if held.recognition.coalition == self.lower.core.coalition)
+        core, restores = self.upper.core, self.upper.core.restore_state.read_restores()
+        own_vouchers = (
+            iter_valid_vouchers(core.record_set, core.identity.member, core.clock.now()) if restores else ()
+        )
+        vouchers = (
+            stored_voucher.record
+            for stored_voucher in own_vouchers
+            if stored_voucher.recognition.coalition == self.lower.core.coalition
+        )
         return frozenset(
             voucher.id for voucher in vouchers if not restores[-1].is_before_record(voucher.record)
         )
@@ -130,31 +143,31 @@ class _VoucherCollector:
     def _load_next_version_batch(self) -> bool:
         """Read some more of the own versions that have crossings. Returns whether there were any."""
         core = self.upper.core
-        filed = core.store.list_rows_by_subject(CARRIED, self._place, AT_ONCE)
-        for version in core.holdings.get_all((entry.id for entry in filed), MaterializationRecord):
+        entries = core.store.list_rows_by_subject(VOUCHED_VERSIONS_KEY, self._read_position, BATCH_SIZE)
+        for version in core.record_set.get_all((entry.id for entry in entries), MaterializationRecord):
             body, output = version.body, (version.body.intent, version.body.asset)
             if (
                 output not in self._crossings
-                and (intent := core.holdings.get(body.intent, Intent)) is not None
+                and (intent := core.record_set.get(body.intent, Intent)) is not None
             ):
                 groups = (group for group in intent.body.classes if group.asset == body.asset)
                 self._crossings[output] = tuple(iter_inputs_to_vouch(core, self.lower.core, intent, groups))
             if crossings := self._crossings.get(output):
                 slot = body.asset, body.partition, version.header.realm
-                self._crossed.append(_CrossCoalitionVersion(version.id, version.header.at, slot, crossings))
-        self._place = filed[-1].place if filed else self._place
-        return bool(filed)
+                self._versions.append(_CrossCoalitionVersion(version.id, version.header.at, slot, crossings))
+        self._read_position = entries[-1].row_number if entries else self._read_position
+        return bool(entries)
 
     def _list_crossings_to_renew(self, versions: Sequence[_CrossCoalitionVersion]) -> list[VoucherCandidate]:
-        """The crossings of those versions that are the newest of their slot, or younger than `RENEWED_DAYS`."""
+        """The crossings of those versions that are the newest of their slot, or younger than `RENEWAL_DAYS`."""
         core = self.upper.core
-        since = core.clock.now() - RENEWED_DAYS * DAY_S
-        wanted = (
+        since = core.clock.now() - RENEWAL_DAYS * DAY_S
+        renewable = (
             m
             for m in versions
             if since < m.at or any(h.actuation == m.id for h in list_environment_heads(core, *m.slot))
         )
-        return [crossing for version in wanted for crossing in version.crossings]
+        return [crossing for version in renewable for crossing in version.crossings]
 
     def _list_pending_crossings(self) -> list[VoucherCandidate]:
         """The crossings of the intents that wait, or may still begin."""
@@ -162,64 +175,66 @@ class _VoucherCollector:
         crossings: list[VoucherCandidate] = []
         for tracked in core.requester.list_tracked_intents():
             permit, intent = tracked.permit, tracked.intent
-            if tracked.standing in UNDECIDED or (permit is not None and now < permit.body.expires):
+            if tracked.status in UNDECIDED_STATUSES or (permit is not None and now < permit.body.expires):
                 crossings += iter_inputs_to_vouch(core, self.lower.core, intent, intent.body.classes)
         return crossings
 
     async def _run_collection_round(
-        self, crossed: Sequence[VoucherCandidate], doubted: frozenset[bytes] = frozenset()
+        self, renewals: Sequence[VoucherCandidate], pre_restore_vouchers: frozenset[bytes] = frozenset()
     ) -> None:
         """Take back the vouchers that no longer hold, and collect those that are due."""
         upper, core = self.upper, self.upper.core
-        under_way = await upper.call(self._list_pending_crossings)
-        crossings = list({id(crossing): crossing for crossing in (*under_way, *crossed)}.values())
+        pending = await upper.call(self._list_pending_crossings)
+        crossings = list({id(crossing): crossing for crossing in (*pending, *renewals)}.values())
         checks: dict[bytes, CrossingCheck] = {}
-        for at in range(0, len(crossings), AT_ONCE):
+        for at in range(0, len(crossings), BATCH_SIZE):
             checks |= await upper.call(
-                self._carrier.check_crossings, crossings[at : at + AT_ONCE], core.clock.now()
+                self._carrier.check_crossings, crossings[at : at + BATCH_SIZE], core.clock.now()
             )
-        collections = await upper.call(self._plan_round, checks, doubted)
-        held = await self._find_denied_entries(
-            [crossing for due in collections for crossing in due.request.crossings]
+        collections = await upper.call(self._plan_round, checks, pre_restore_vouchers)
+        denied = await self._find_denied_entries(
+            [crossing for pending_voucher in collections for crossing in pending_voucher.request.crossings]
         )
-        if held:
+        if denied:
             # The other crossings of a statement do not wait for them.
-            cleared = {entry: checks[entry] for entry in checks.keys() - held}
-            collections = await upper.call(self._carrier.plan_vouchers, cleared, core.clock.now())
-        is_whole = not held
+            allowed_checks = {entry: checks[entry] for entry in checks.keys() - denied}
+            collections = await upper.call(self._carrier.plan_vouchers, allowed_checks, core.clock.now())
+        is_complete = not denied
         for collection in collections:
             await self._collect_signatures(collection)
-            is_whole &= await upper.call(self._publish_if_complete, collection)
-        if not is_whole:
-            self._pause = min(max(2 * self._pause, ASK_BACKOFF_S_MIN), ASK_BACKOFF_S_MAX)
-            self._due = min(self._due, trio.current_time() + self._pause)
-        elif crossed:
-            self._pause = 0.0
+            is_complete &= await upper.call(self._publish_if_complete, collection)
+        if not is_complete:
+            self._retry_delay_s = min(
+                max(2 * self._retry_delay_s, VOTE_REQUEST_BACKOFF_S_MIN), VOTE_REQUEST_BACKOFF_S_MAX
+            )
+            self._next_round_at = min(self._next_round_at, trio.current_time() + self._retry_delay_s)
+        elif renewals:
+            self._retry_delay_s = 0.0
 
     def _plan_round(
-        self, checks: dict[bytes, CrossingCheck], doubted: frozenset[bytes]
+        self, checks: dict[bytes, CrossingCheck], pre_restore_vouchers: frozenset[bytes]
     ) -> list[PendingVoucher]:
         """Note objections, publish newer epochs and withdrawals, and return the vouchers that are due."""
         core, carrier, now = self.upper.core, self._carrier, self.upper.core.clock.now()
         for entry, check in checks.items():
             if check.objection is not None:
                 self._record_missing_voucher_cause([entry], check.objection)
-        if taken_back := carrier.build_voucher_revocations(checks, now, doubted):
-            log.warning("vouchers_withdrawn", coalition=self.lower.core.name, vouchers=len(taken_back))
-        if records := [*carrier.list_unpublished_epochs(now), *taken_back]:
+        if withdrawals := carrier.build_voucher_revocations(checks, now, pre_restore_vouchers):
+            log.warning("vouchers_withdrawn", coalition=self.lower.core.name, vouchers=len(withdrawals))
+        if records := [*carrier.list_unpublished_epochs(now), *withdrawals]:
             core.publish(records)
         return carrier.plan_vouchers(checks, now)
 
     async def _find_denied_entries(self, crossings: Sequence[VoucherCandidate]) -> set[bytes]:
         """The entries of the crossings that this node holds back. Nobody is asked to sign for them in vain."""
 
-        def find_denied_in_batch(some: Sequence[VoucherCandidate]) -> list[bytes]:
-            held = (crossing for crossing in some if self._check_voucher_access([crossing]) is None)
-            return [crossing.compute_entry_digest(self.upper.core.coalition) for crossing in held]
+        def find_denied_in_batch(batch: Sequence[VoucherCandidate]) -> list[bytes]:
+            denied = (crossing for crossing in batch if self._check_voucher_access([crossing]) is None)
+            return [crossing.compute_entry_digest(self.upper.core.coalition) for crossing in denied]
 
         entries: set[bytes] = set()
-        for at in range(0, len(crossings), AT_ONCE):
-            entries.update(await self.upper.call(find_denied_in_batch, crossings[at : at + AT_ONCE]))
+        for at in range(0, len(crossings), BATCH_SIZE):
+            entries.update(await self.upper.call(find_denied_in_batch, crossings[at : at + BATCH_SIZE]))
         return entries
 
     def _check_voucher_access(
@@ -237,25 +252,25 @@ class _VoucherCollector:
 
     async def _collect_signatures(self, collection: PendingVoucher) -> None:
         """Ask all members, until a quorum has signed or all have answered."""
-        lower, own = self.lower, self.lower.core.identity.member
+        lower, own_member = self.lower, self.lower.core.identity.member
 
         async def request_signature(member: str) -> None:
             request: VoucherRequestFrame | None = collection.request
             while request is not None:
                 payload = encode_frame(request)
-                if member == own:
-                    answer = await lower.call(handle_peer_request, lower.core, payload, admitted=True)
+                if member == own_member:
+                    response = await lower.call(handle_peer_request, lower.core, payload, admitted=True)
                 else:
-                    answer = await lower.request_from_member(member, payload)
+                    response = await lower.request_from_member(member, payload)
                 request = (
-                    await lower.call(_process_voucher_response, collection, member, answer)
-                    if answer
+                    await lower.call(_process_voucher_response, collection, member, response)
+                    if response
                     else None
                 )
             if collection.is_complete:
                 nursery.cancel_scope.cancel()
 
-        members = collection.epoch.members.keys() & {own, *lower.get_connected_members()}
+        members = collection.epoch.members.keys() & {own_member, *lower.get_connected_members()}
         if len(members) < collection.epoch.quorum:
             # Each word is a record. Nobody has to sign in vain, again and again.
             collection.declined = dict.fromkeys(members, "")
@@ -272,31 +287,34 @@ class _VoucherCollector:
                 collection.request.statement.entries, collection.describe_missing_signatures()
             )
             return False
-        cleared = self._check_voucher_access(collection.request.crossings)
-        if cleared is not None:
-            self._sign_and_publish_voucher(cleared, collection)
-        return cleared is not None
+        grant = self._check_voucher_access(collection.request.crossings)
+        if grant is not None:
+            self._sign_and_publish_voucher(grant, collection)
+        return grant is not None
 
     def _sign_and_publish_voucher(
-        self, cleared: AccessGrant[Literal["voucher"]], collection: PendingVoucher
+        self, grant: AccessGrant[Literal["voucher"]], collection: PendingVoucher
     ) -> None:
         self._record_missing_voucher_cause(collection.request.statement.entries, None)
-        self.upper.core.publish(self._carrier.assemble_voucher(collection, cleared.request.core.clock.now()))
+        self.upper.core.publish(self._carrier.assemble_voucher(collection, grant.request.core.clock.now()))
 
     def _record_missing_voucher_cause(self, entries: Sequence[bytes], cause: Cause | None) -> None:
         """Keep the reason why some crossings have no voucher, and log it if it is new."""
         for entry in entries:
-            self.upper.core.carried.set_missing_reason(entry, cause)
-        if cause is not None and (reason := convert_cause_to_reason(cause).describe()) not in self._logged:
-            self._logged.append(reason)
+            self.upper.core.voucher_state.set_missing_reason(entry, cause)
+        if (
+            cause is not None
+            and (reason := convert_cause_to_reason(cause).describe()) not in self._logged_reasons
+        ):
+            self._logged_reasons.append(reason)
             log.warning("voucher_not_collected", coalition=self.lower.core.name, reason=reason)
 
 
 def _process_voucher_response(
-    collection: PendingVoucher, member: str, answer: object
+    collection: PendingVoucher, member: str, response: object
 ) -> VoucherRequestFrame | None:
     try:
-        frame = decode_response(answer if isinstance(answer, bytes) else b"")
+        frame = decode_response(response if isinstance(response, bytes) else b"")
     except DecodeError:
         frame = ProblemFrame("frame_wrong")
     return collection.handle_response(member, frame)
@@ -305,37 +323,39 @@ def _process_voucher_response(
 async def run_voucher_collectors(service: CoalitionService) -> None:
     """Carry vouchers into the coalition of a service, until cancelled."""
     core, collectors = service.core, dict[CoalitionCore, _VoucherCollector]()
-    called, changed, looked_at = service.get_vouchers_needed_event(), None, 0.0
+    requested, changed, checked_at = service.get_vouchers_needed_event(), None, 0.0
     while True:
-        is_called, called = called.is_set(), service.get_vouchers_needed_event()
-        is_due = trio.current_time() >= looked_at + ASK_BACKOFF_S_MIN
-        if is_called or changed is None or changed.is_set() or is_due:
-            changed, looked_at = service.get_governance_change_event(), trio.current_time()
-            lower = await service.call(list_recognized_source_cores, core) if service.beside else []
+        is_requested, requested = requested.is_set(), service.get_vouchers_needed_event()
+        is_due = trio.current_time() >= checked_at + VOTE_REQUEST_BACKOFF_S_MIN
+        if is_requested or changed is None or changed.is_set() or is_due:
+            changed, checked_at = service.get_governance_change_event(), trio.current_time()
+            lower = await service.call(list_recognized_source_cores, core) if service.other_services else []
             collectors = {
-                below: collectors.get(below)
-                or _VoucherCollector(service, service.get_service_for_core(below))
-                for below in lower
+                lower_core: collectors.get(lower_core)
+                or _VoucherCollector(service, service.get_service_for_core(lower_core))
+                for lower_core in lower
             }
-        waiting = await service.call(_list_intents_awaiting_vouchers, core) if is_called else []
+        waiting = await service.call(_list_intents_awaiting_vouchers, core) if is_requested else []
         if not core.is_disk_reverted:
             for collector in collectors.values():
                 await service.run_and_log_errors(
-                    "this node", partial(collector.run_due_rounds, is_called=is_called)
+                    "this node", partial(collector.run_due_rounds, is_requested=is_requested)
                 )
         for intent in waiting:
             await service.call(_send_first_vote_request, core, intent)
-        with trio.move_on_after(LOOK_EVERY_S):
-            await called.wait()
+        with trio.move_on_after(POLL_INTERVAL_S):
+            await requested.wait()
 
 
 def _list_intents_awaiting_vouchers(core: CoalitionCore) -> list[bytes]:
     """The intents whose first ask waits for vouchers."""
     return [
-        filed.intent.id for filed in core.requester.list_active_intents() if filed.collects and not filed.asks
+        tracked.intent.id
+        for tracked in core.requester.list_active_intents()
+        if tracked.awaits_vouchers and not tracked.request_count
     ]
 
 
 def _send_first_vote_request(core: CoalitionCore, intent: bytes) -> None:
-    if (tracked := core.requester.peek(intent)) is not None and not tracked.asks:
+    if (tracked := core.requester.peek(intent)) is not None and not tracked.request_count:
         core.dispatch_requester_event(RevoteRequested(intent))

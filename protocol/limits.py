@@ -53,8 +53,8 @@ ENGINES_MAX: Final = 2
 POLICIES_MAX: Final = 16
 
 # Intents
-ITEMS_MAX: Final = 10_000
-CLASSES_MAX: Final = 1_024
+INTENT_PARTITIONS_MAX: Final = 10_000
+PARTITION_GROUPS_MAX: Final = 1_024
 """Assets of one step: a step that builds a whole dbt project makes up to a thousand. Each is judged once."""
 COLUMNS_MAX: Final = 10_000
 """Columns of one table: long questionnaires have some thousands."""
@@ -68,39 +68,39 @@ CROSSINGS_MAX: Final = 1_024
 """Crossings into one output. Each stands for all partitions of an asset that are alike."""
 OWNERS_MAX: Final = 32
 """A list of live owners that is cut here still has more than a coalition has members, so it allows no permit either."""
-TERMS_MAX: Final = 32
+STATE_ENTRIES_MAX: Final = 32
 """Data classes, and restrictions, of one governance state: what a header has room for."""
 COLUMN_CLASSES_BYTES_MAX: Final = 4_096
 """The classes of columns in one governance state: half of a header. They name some 1,000 columns one by one."""
 
 # Asks, votes, permits
-RELIED_MAX: Final = 256
+DEPENDENCY_RECORDS_MAX: Final = 256
 """Records that an ask names. The lineage of the inputs is not named, however many there are."""
-ASK_BYTES_MAX: Final = 1_048_576
-ASK_RECORDS_MAX: Final = 4_096
+VOTE_REQUEST_BYTES_MAX: Final = 1_048_576
+VOTE_REQUEST_RECORDS_MAX: Final = 4_096
 """Records that travel with an ask in one frame."""
 VOTE_BYTES_MAX: Final = 491_520
 """The body of a vote: some 450 bytes for each asset. Two votes, whole, fit into the proof that they contradict each
 other."""
-ASK_BODY_BYTES_MAX: Final = 65_536
-"""The body of an ask names `RELIED_MAX` records: some 9 kB."""
-ACTUATION_BYTES_MAX: Final = 491_520
+VOTE_REQUEST_BODY_BYTES_MAX: Final = 65_536
+"""The body of an ask names `DEPENDENCY_RECORDS_MAX` records: some 9 kB."""
+MATERIALIZATION_BYTES_MAX: Final = 491_520
 """The body of an actuation: 10,000 inputs take 340 kB, as many names of columns some 300 kB. Two of them, whole, fit
 into the proof that they contradict each other, as two votes and two asks do: nobody escapes one by padding."""
 ADVERSE_PER_VOTE_MAX: Final = 32
 ADVERSE_PER_SUBJECT_MAX: Final = 64
 """Adverse records of one member about one record that a voter reads: twice as many as a vote can name."""
-ASK_PAST_S: Final = 30
-ASK_AHEAD_S: Final = 5
+VOTE_REQUEST_PAST_S: Final = 30
+VOTE_REQUEST_AHEAD_S: Final = 5
 """A node votes only if t lies from 30 s before to 5 s after its clock."""
 START_MARGIN_S: Final = 5
 """... and later than its own process start plus the 5 s that t may lie ahead."""
 LEASE_S: Final = 600
 """Votes expire this long after t."""
-ASKS_PER_INTENT_MAX: Final = 50
-ASK_AGE_S_MAX: Final = 7 * 24 * 3_600
-ASK_BACKOFF_S_MIN: Final = 10
-ASK_BACKOFF_S_MAX: Final = 600
+VOTE_REQUESTS_PER_INTENT_MAX: Final = 50
+VOTE_REQUEST_AGE_S_MAX: Final = 7 * 24 * 3_600
+VOTE_REQUEST_BACKOFF_S_MIN: Final = 10
+VOTE_REQUEST_BACKOFF_S_MAX: Final = 600
 
 # Evidence
 ENDORSEMENT_BYTES_MAX: Final = 262_144
@@ -131,9 +131,9 @@ RECOGNITIONS_MAX: Final = 32
 """Coalitions that one policy recognises: as many as a state has owners."""
 VOUCHER_S: Final = 24 * 3_600
 """The longest life of a voucher. A version that is found wrong stops counting above after this time at the latest."""
-VOUCHED_MAX: Final = 1_024
+VOUCHER_VERSIONS_MAX: Final = 1_024
 """Versions that one voucher covers. A member checks them in about a second, and does not vote meanwhile."""
-ONWARD_MAX: Final = 256
+ONWARD_CROSSINGS_MAX: Final = 256
 """Further crossings that one voucher allows: 16 for each member of the coalition above."""
 EPOCHS_MAX: Final = 4_096
 """Epochs of a chain that a bundle or a voucher names: one change a day for eleven years."""
@@ -148,8 +148,8 @@ CHAIN_MAX: Final = 8
 PATTERNS_MAX: Final = 64
 
 # Explaining
-LIFT_SET_MAX: Final = 3
-LIFT_SEARCH_MAX: Final = 256
+UNBLOCK_SET_MAX: Final = 3
+UNBLOCK_SEARCH_MAX: Final = 256
 """Judgements that one dry run may cost."""
 
 # Frames between peers
@@ -160,7 +160,7 @@ PAGE_RECORDS_MAX: Final = 128
 PAGE_EPOCHS_MAX: Final = 2_048
 """Epochs of a page with the commits that chose them, and drafts: at most a quorum of nine for each epoch."""
 FETCH_IDS_MAX: Final = 256
-LACKED_IDS_MAX: Final = 2_048
+MISSING_IDS_MAX: Final = 2_048
 """Records of a lineage that a voter lacks and names at once: about as many as one frame brings."""
 IN_FLIGHT_MAX: Final = 32
 """Requests that one peer may have open with us at once."""
@@ -177,7 +177,7 @@ NOTICE_HEADS_MAX: Final = 16
 BUNDLE_BYTES_MAX: Final = 64 * 1_048_576
 BUNDLE_RECORDS_MAX: Final = 100_000
 BUNDLE_TARGETS_MAX: Final = 1_024
-VOTED_MAX: Final = 1_000
+REPORTED_VOTES_MAX: Final = 1_000
 """Votes that one answer to `ask_votes` tells of."""
 ROOTS_BYTES_MAX: Final = 65_536
 
@@ -194,4 +194,4 @@ COSIGNED_AHEAD_S: Final = 30
 LATE_S: Final = 600
 """A record is late if it states a time so long before that of a checkpoint that lacks it.
 
-This leaves room for `COSIGNED_WITHIN_S`, for the two minutes in which a checkpoint is offered, and for `ASK_PAST_S`."""
+This leaves room for `COSIGNED_WITHIN_S`, for the two minutes in which a checkpoint is offered, and for `VOTE_REQUEST_PAST_S`."""

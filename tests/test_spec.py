@@ -1,7 +1,7 @@
 """The pages under docs/ and the code say the same: codes, references, numbers of decision records.
 
 What a page says of bytes and rules is tested beside those rules; here is only what would silently drift apart.
-Links are `test_tidy`'s.
+Links are `test_code_conventions`'s.
 """
 
 from __future__ import annotations

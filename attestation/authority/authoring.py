@@ -21,11 +21,11 @@ from comity.protocol.serialization.body_decoding import B
 from comity.protocol.serialization.encoding import CanonicalStruct, encode
 from comity.protocol.serialization.envelope import Header, SignedRecord, build_body_reference
 from comity.protocol.serialization.identifiers import PRODUCTION
-from comity.protocol.serialization.kinds import KIND_OF, KINDS
+from comity.protocol.serialization.kinds import KIND_BY_BODY_TYPE, KINDS
 from comity.protocol.serialization.verified import VerifiedRecord
 
 NO_SALT = bytes(SALT_BYTES)
-"""The placeholder salt of a body that is not written yet. `Author.write` replaces it by the real salt."""
+"""The placeholder salt of a body that is not written yet. `SigningIdentity.create_record` replaces it by the real salt."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +97,6 @@ class SigningIdentity:
         self, directory: KeyDirectory, body: B, at: int, **header: Any
     ) -> VerifiedRecord[B]:
         """As `write`, and verify the record: a node trusts its own records no more than those of others."""
-        return verify_record(self.create_record(KIND_OF[type(body)], body, at, **header), directory).as_type(
-            type(body)
-        )
+        return verify_record(
+            self.create_record(KIND_BY_BODY_TYPE[type(body)], body, at, **header), directory
+        ).as_type(type(body))

@@ -84,7 +84,7 @@ def collect_credential_links(
 
 
 def verify_credential_chain(
-    start: bytes, relied: DependencyRecords, epoch: EpochState, taxonomy: Taxonomy, t: int
+    start: bytes, dependency_records: DependencyRecords, epoch: EpochState, taxonomy: Taxonomy, t: int
 ) -> CredentialChain | Finding:
     """Follow a chain through the records that an ask names.
 
@@ -94,17 +94,18 @@ def verify_credential_chain(
     needs an organization's key of this epoch, and classes that the taxonomy lets it issue.
     """
     links: list[VerifiedRecord[Credential]] = []
-    wanted: bytes | None = start
-    while wanted is not None:
+    credential_id: bytes | None = start
+    while credential_id is not None:
         if len(links) == CHAIN_MAX:
             return refuse("credential_chain_long", links_max=CHAIN_MAX)
-        link = relied.get(wanted)
+        link = dependency_records.get(credential_id)
         if link is None:
             return defer(
-                "credential_missing", Need(code="credential", parameters={"id": shorten_record_id(wanted)})
+                "credential_missing",
+                Need(code="credential", parameters={"id": shorten_record_id(credential_id)}),
             )
         if not has_body_type(link, Credential):
-            return refuse("credential_wrong", id=shorten_record_id(wanted))
+            return refuse("credential_wrong", id=shorten_record_id(credential_id))
         if links:
             problem = _check_delegation(links[-1], link)
             if problem is not None:
@@ -113,7 +114,7 @@ def verify_credential_chain(
         if problem is not None:
             return problem
         links.append(link)
-        wanted = link.authority
+        credential_id = link.authority
     return _check_root_credential(links[-1], epoch, taxonomy) or CredentialChain(tuple(links))
 
 
@@ -129,30 +130,34 @@ def _check_delegation(
     child: VerifiedRecord[Credential], parent: VerifiedRecord[Credential]
 ) -> Finding | None:
     """Refuse a link unless a subject of the same member signed it, and it grants no more than the link above it."""
-    below, above = child.body, parent.body
+    delegated, delegating = child.body, parent.body
     if child.role != "subject" or child.member != parent.member:
-        return refuse("credential_not_delegated", subject=below.subject, delegator=above.subject)
-    bound = find_widened_field(below, above)
-    if bound is not None:
-        return refuse("credential_widened", subject=below.subject, bound=bound)
+        return refuse("credential_not_delegated", subject=delegated.subject, delegator=delegating.subject)
+    widened_field = find_widened_field(delegated, delegating)
+    if widened_field is not None:
+        return refuse("credential_widened", subject=delegated.subject, bound=widened_field)
     return None
 
 
-def find_widened_field(below: Credential, above: Credential) -> str | None:
+def find_widened_field(delegated: Credential, delegating: Credential) -> str | None:
     """The field in which a delegated credential grants more than the one above it, or None."""
-    if below.delegations >= above.delegations:
+    if delegated.delegations >= delegating.delegations:
         return "delegations"
-    if below.not_before < above.not_before or below.not_after > above.not_after:
+    if delegated.not_before < delegating.not_before or delegated.not_after > delegating.not_after:
         return "validity"
-    if not set(below.classes) <= set(above.classes):
+    if not set(delegated.classes) <= set(delegating.classes):
         return "classes"
-    if not set(below.actions) <= set(above.actions):
+    if not set(delegated.actions) <= set(delegating.actions):
         return "actions"
-    if not set(below.realms) <= set(above.realms):
+    if not set(delegated.realms) <= set(delegating.realms):
         return "realms"
-    if above.purposes and not (below.purposes and set(below.purposes) <= set(above.purposes)):
+    if delegating.purposes and not (
+        delegated.purposes and set(delegated.purposes) <= set(delegating.purposes)
+    ):
         return "purposes"
-    if not all(any(is_pattern_within(inner, outer) for outer in above.assets) for inner in below.assets):
+    if not all(
+        any(is_pattern_within(inner, outer) for outer in delegating.assets) for inner in delegated.assets
+    ):
         return "assets"
     return None
 
@@ -180,20 +185,20 @@ def check_credential_scope(
 
     No link grants more than the link above it, so only the subject's own credential is checked.
     """
-    own = chain.subject_credential
-    if action not in own.actions:
-        return refuse("credential_bound", bound="actions", wanted=action, subject=own.subject)
-    if not any(matches_pattern(pattern, asset) for pattern in own.assets):
-        return refuse("credential_bound", bound="assets", wanted=asset, subject=own.subject)
-    if realm not in own.realms:
-        return refuse("credential_bound", bound="realms", wanted=realm, subject=own.subject)
-    if own.purposes and purpose not in own.purposes:
-        return refuse("credential_bound", bound="purposes", wanted=purpose, subject=own.subject)
+    credential = chain.subject_credential
+    if action not in credential.actions:
+        return refuse("credential_bound", bound="actions", wanted=action, subject=credential.subject)
+    if not any(matches_pattern(pattern, asset) for pattern in credential.assets):
+        return refuse("credential_bound", bound="assets", wanted=asset, subject=credential.subject)
+    if realm not in credential.realms:
+        return refuse("credential_bound", bound="realms", wanted=realm, subject=credential.subject)
+    if credential.purposes and purpose not in credential.purposes:
+        return refuse("credential_bound", bound="purposes", wanted=purpose, subject=credential.subject)
     return None
 
 
 def find_launch_ticket(
-    intent: VerifiedRecord[Intent], chain: CredentialChain, relied: DependencyRecords, t: int
+    intent: VerifiedRecord[Intent], chain: CredentialChain, dependency_records: DependencyRecords, t: int
 ) -> VerifiedRecord[LaunchTicket] | Finding | None:
     """The launch ticket that covers an intent. None if the node's own key holds the credential.
 
@@ -203,11 +208,11 @@ def find_launch_ticket(
     The ticket must also fit the intent's job and assets, and its purpose and partitions if the ticket names any. A
     second run under one ticket is refused in `evaluation/adverse.py`, not here.
     """
-    own = chain.subject_credential
-    if own.subject_kind == "automation" and compute_key_id(own.key) == intent.header.key:
+    credential = chain.subject_credential
+    if credential.subject_kind == "automation" and compute_key_id(credential.key) == intent.header.key:
         return None
     problems: list[Finding] = []
-    for record in filter_by_body_type(LaunchTicket, map(relied.get, sorted(relied))):
+    for record in filter_by_body_type(LaunchTicket, map(dependency_records.get, sorted(dependency_records))):
         if record.authority == chain.links[0].id:
             problem = _check_ticket_scope(record, intent, chain, t)
             if problem is None:
@@ -216,24 +221,26 @@ def find_launch_ticket(
     if problems:
         return problems[0]
     return defer(
-        "ticket_missing", Need(code="launch_ticket", parameters={"subject": own.subject}), subject=own.subject
+        "ticket_missing",
+        Need(code="launch_ticket", parameters={"subject": credential.subject}),
+        subject=credential.subject,
     )
 
 
 def _check_ticket_scope(
     ticket: VerifiedRecord[LaunchTicket], intent: VerifiedRecord[Intent], chain: CredentialChain, t: int
 ) -> Finding | None:
-    body, asked = ticket.body, intent.body
+    body, intent_body = ticket.body, intent.body
     subject = chain.subject
     if not body.not_before <= t < body.not_after:
         return refuse("ticket_expired", subject=subject, not_after=body.not_after)
-    if body.run != asked.run.run and (body.run or get_ticket_id(intent) != ticket.id):
+    if body.run != intent_body.run.run and (body.run or get_ticket_id(intent) != ticket.id):
         return refuse("ticket_bound", bound="run", subject=subject)
-    if body.job != asked.run.job:
-        return refuse("ticket_bound", bound="job", subject=subject, wanted=asked.run.job)
-    if body.purpose and body.purpose != asked.purpose:
-        return refuse("ticket_bound", bound="purpose", subject=subject, wanted=asked.purpose)
-    for group in asked.classes:
+    if body.job != intent_body.run.job:
+        return refuse("ticket_bound", bound="job", subject=subject, wanted=intent_body.run.job)
+    if body.purpose and body.purpose != intent_body.purpose:
+        return refuse("ticket_bound", bound="purpose", subject=subject, wanted=intent_body.purpose)
+    for group in intent_body.classes:
         if not any(matches_pattern(pattern, group.asset) for pattern in body.assets):
             return refuse("ticket_bound", bound="assets", subject=subject, wanted=group.asset)
         if body.partitions and not {item.partition for item in group.items} <= set(body.partitions):

@@ -111,9 +111,9 @@ class EpochState:
         return certificate.header.at >= self.listed_since.get(member, INT_MAX)
 
     def is_valid_ballot_statement(self, statement: VerifiedRecord[Prepare | Commit]) -> bool:
-        """Whether a `prepare` or `commit` is by a key that speaks for its member (`is_voice`)."""
-        brought = statement.body.certificate
-        certificate = decode_record(brought) if brought else None
+        """Whether a `prepare` or `commit` is by a key that speaks for its member (`can_sign_ballot`)."""
+        encoded_certificate = statement.body.certificate
+        certificate = decode_record(encoded_certificate) if encoded_certificate else None
         return self.can_sign_ballot(statement.member, statement.header.key, statement.root_key, certificate)
 
     def find_asset_writer(self, asset: str) -> str | None:
@@ -188,7 +188,7 @@ def verify_proposed_epoch(current: EpochState, record: SignedRecord) -> Verified
     """Verify an epoch that could follow the current one, whoever has signed it so far.
 
     Each signature so far must verify under a key of an old or new member, and the author's must be among them. The body
-    must pass `epoch_problem`: valid and unique keys, one writer for each namespace, a high enough quorum.
+    must pass `find_epoch_problem`: valid and unique keys, one writer for each namespace, a high enough quorum.
 
     Raises:
         VerificationError, DecodeError: as `verify_successor`.
@@ -201,9 +201,9 @@ def verify_proposed_epoch(current: EpochState, record: SignedRecord) -> Verified
             "epoch_wrong", f"the epoch is not the successor of epoch {current.number}", record.id
         )
     if body.certificate != get_next_approval_method(current):
-        manner = "approved in a ballot" if current.has_ballots else "signed by all members"
+        requirement = "approved in a ballot" if current.has_ballots else "signed by all members"
         raise VerificationError(
-            "epoch_wrong", f"the successor of epoch {current.number} must be {manner}", record.id
+            "epoch_wrong", f"the successor of epoch {current.number} must be {requirement}", record.id
         )
     if body.started < current.body.started:
         raise VerificationError("epoch_wrong", "the epoch starts before its predecessor", record.id)
@@ -219,30 +219,32 @@ def get_next_approval_method(current: EpochState) -> Literal["unanimous", "ballo
     return "ballot" if current.has_ballots else "unanimous"
 
 
-def list_pending_signers(before: Epoch, body: Epoch, record: SignedRecord) -> tuple[str, ...]:
+def list_pending_signers(previous: Epoch, body: Epoch, record: SignedRecord) -> tuple[str, ...]:
     """The members of which some, or all, still have to sign the successor of an epoch; empty if enough have signed.
 
     `record` is the successor, and `body` its body. With ballots, a quorum of the members signs; otherwise all do.
     A newcomer always signs. So does a member whose keys, key for ballots or namespaces change.
     """
-    absent = list_non_signers(record, before.members)
-    own = list_missing_mandatory_signers(before, body, record)
-    if not before.ballot_keys:
-        return tuple(sorted({*absent, *own}))
-    is_short = len(before.members) - len(absent) < (before.quorum or compute_quorum_size(len(before.members)))
-    return tuple(sorted({*(absent if is_short else ()), *own}))
+    absent = list_non_signers(record, previous.members)
+    mandatory = list_missing_mandatory_signers(previous, body, record)
+    if not previous.ballot_keys:
+        return tuple(sorted({*absent, *mandatory}))
+    is_below_quorum = len(previous.members) - len(absent) < (
+        previous.quorum or compute_quorum_size(len(previous.members))
+    )
+    return tuple(sorted({*(absent if is_below_quorum else ()), *mandatory}))
 
 
-def list_missing_mandatory_signers(before: Epoch, body: Epoch, record: SignedRecord) -> tuple[str, ...]:
+def list_missing_mandatory_signers(previous: Epoch, body: Epoch, record: SignedRecord) -> tuple[str, ...]:
     """The members of a successor that have not signed it, and for which no other member's signature will do."""
-    if not before.ballot_keys:
+    if not previous.ballot_keys:
         return list_non_signers(record, body.members)
-    known = [
-        *zip(before.members, before.ballot_keys, strict=True),
-        *((member, None) for member in before.members),
+    unchanged_entries = [
+        *zip(previous.members, previous.ballot_keys, strict=True),
+        *((member, None) for member in previous.members),
     ]
     entries = zip_longest(body.members, body.ballot_keys)
-    changed = tuple(member for member, ballot_key in entries if (member, ballot_key) not in known)
+    changed = tuple(member for member, ballot_key in entries if (member, ballot_key) not in unchanged_entries)
     return list_non_signers(record, changed)
 
 
@@ -270,23 +272,25 @@ def select_quorum_commits(
         # Only a ballot in which a quorum speaks is verified: one member may have signed thousands of commits.
         if len({commit.header.member for _, _, commit in ballots[ballot]}) < current.quorum:
             continue
-        counted: dict[str, tuple[bool, SignedRecord]] = {}
+        valid_commits: dict[str, tuple[bool, SignedRecord]] = {}
         for is_certified, _, commit in sorted(ballots[ballot], key=lambda candidate: candidate[:2]):
             with suppress(VerificationError, DecodeError):
                 if current.is_valid_ballot_statement(verify_record(commit, directory).as_type(Commit)):
-                    counted.setdefault(commit.header.member, (is_certified, commit))
-        if len(counted) >= current.quorum:
-            first = sorted(counted, key=lambda member: (counted[member][0], member))[: current.quorum]
-            return tuple(counted[member][1] for member in sorted(first))
+                    valid_commits.setdefault(commit.header.member, (is_certified, commit))
+        if len(valid_commits) >= current.quorum:
+            first = sorted(valid_commits, key=lambda member: (valid_commits[member][0], member))[
+                : current.quorum
+            ]
+            return tuple(valid_commits[member][1] for member in sorted(first))
     return ()
 
 
 def drop_redundant_signatures(current: EpochState, record: SignedRecord) -> SignedRecord:
     """An epoch record without the signatures that nobody needs. Copies that were signed in parallel may have some."""
     members = _decode_valid_epoch(record).members
-    while (idle := _find_redundant_signing_key(record, current.body.members, members)) is not None:
-        kept = tuple(signature for signature in record.signatures if signature.key != idle)
-        record = assemble_record(record.header_bytes, record.body_bytes, kept)
+    while (redundant_key := _find_redundant_signing_key(record, current.body.members, members)) is not None:
+        remaining = tuple(signature for signature in record.signatures if signature.key != redundant_key)
+        record = assemble_record(record.header_bytes, record.body_bytes, remaining)
     return record
 
 
@@ -355,7 +359,7 @@ def find_epoch_problem(body: Epoch) -> tuple[str, str] | None:
     return _find_ballot_keys_problem(body, seen) if body.ballot_keys else None
 
 
-def _find_ballot_keys_problem(body: Epoch, others: set[bytes]) -> tuple[str, str] | None:
+def _find_ballot_keys_problem(body: Epoch, organization_key_ids: set[bytes]) -> tuple[str, str] | None:
     """Each member needs an admissible key for ballots that is unique, also among the organizations' keys (`others`)."""
     if len(body.ballot_keys) != len(body.members) or BALLOT_KEYS not in body.critical:
         return "epoch_wrong", "every member must have a ballot key, and the field must be marked critical"
@@ -364,7 +368,7 @@ def _find_ballot_keys_problem(body: Epoch, others: set[bytes]) -> tuple[str, str
         if problem is not None or key.suite not in body.suites:
             return "key_inadmissible", f"invalid ballot key: {problem or f'{key.suite} is not allowed'}"
     ids = {compute_key_id(key) for key in body.ballot_keys}
-    if len(ids) != len(body.ballot_keys) or ids & others:
+    if len(ids) != len(body.ballot_keys) or ids & organization_key_ids:
         return "key_duplicate", "a ballot key is shared by two members or is also an organization key"
     return None
 

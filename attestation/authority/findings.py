@@ -40,8 +40,8 @@ def build_version_parameters(version: AnyRecord | None) -> dict[str, Parameter]:
     """The parameters that name a version of an asset. Empty if the record is missing or is not an actuation."""
     if version is None or not isinstance(version.body, MaterializationRecord):
         return {}
-    named: dict[str, Parameter] = {"asset": version.body.asset, "generation": version.body.generation}
-    return named | ({"partition": version.body.partition} if version.body.partition else {})
+    parameters: dict[str, Parameter] = {"asset": version.body.asset, "generation": version.body.generation}
+    return parameters | ({"partition": version.body.partition} if version.body.partition else {})
 
 
 def refuse(code: str, **parameters: Parameter) -> Finding:
@@ -56,17 +56,17 @@ def defer(code: str, *needs: Need, **parameters: Parameter) -> Finding:
 class FindingCollector:
     """Collects the findings of one class of items."""
 
-    collected: list[Finding] = field(default_factory=list[Finding])
+    findings: list[Finding] = field(default_factory=list[Finding])
 
     def add(self, *findings: Finding | None) -> None:
-        self.collected.extend(finding for finding in findings if finding is not None)
+        self.findings.extend(finding for finding in findings if finding is not None)
 
     def extend(self, findings: Iterable[Finding]) -> None:
-        self.collected.extend(findings)
+        self.findings.extend(findings)
 
     def to_outcome(self, full: Extent) -> Outcome:
         """The meet of all findings with *execute*."""
-        mode = min((f.mode for f in self.collected), key=lambda m: m.rank, default=OutcomeKind.EXECUTE)
-        needs = merge_reasons(*(finding.needs for finding in self.collected))
-        causes = merge_reasons(tuple(finding.cause for finding in self.collected))
+        mode = min((f.mode for f in self.findings), key=lambda m: m.rank, default=OutcomeKind.EXECUTE)
+        needs = merge_reasons(*(finding.needs for finding in self.findings))
+        causes = merge_reasons(tuple(finding.cause for finding in self.findings))
         return normalize_outcome(Outcome(mode=mode, extent=full, needs=needs, causes=causes), full)

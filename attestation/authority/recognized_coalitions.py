@@ -28,7 +28,7 @@ from comity.protocol.limits import VOUCHER_S
 from comity.protocol.serialization.envelope import decode_record
 from comity.protocol.serialization.verified import AnyRecord, filter_by_body_type, has_body_type
 
-KEPT_MAX: Final = 512
+CACHED_RESULTS_MAX: Final = 512
 """Results of each kind that are cached: the vouchers that two asks can name."""
 
 _EpochLinks: TypeAlias = tuple[RecognizedEpoch, ...]
@@ -59,48 +59,50 @@ def is_voucher_superseded(
 
 
 def verify_voucher_signature(
-    word: VoucherSignature, statement: VoucherStatement, epoch: EpochState
+    signature: VoucherSignature, statement: VoucherStatement, epoch: EpochState
 ) -> AnyRecord | None:
     """The observation in a word, if a node of a member of the epoch has signed the statement with it."""
     directory = KeyDirectory()
     directory.add_member_keys(epoch.body.members)
     try:
-        certificate = verify_record(decode_record(word.certificate), directory)
+        certificate = verify_record(decode_record(signature.certificate), directory)
         directory.add_certified_key(certificate)
-        observed = verify_record(decode_record(word.observation), directory)
+        observation = verify_record(decode_record(signature.observation), directory)
     except (VerificationError, DecodeError):
         return None
-    header = observed.header
-    is_sound = (
+    header = observation.header
+    is_valid = (
         has_body_type(certificate, NodeCertificate)
-        and has_body_type(observed, Observation)
-        and (header.authority, header.outcome, observed.body.claim) == (certificate.id, "observed", VOUCHED)
+        and has_body_type(observation, Observation)
+        and (header.authority, header.outcome, observation.body.claim)
+        == (certificate.id, "observed", VOUCHED)
         and header.coalition == certificate.header.coalition == epoch.coalition
         and header.subject == (statement.compute_digest(),)
-        and observed.is_in_force(header.at)
+        and observation.is_in_force(header.at)
         and statement.not_after <= header.at + VOUCHER_S
     )
-    return observed if is_sound else None
+    return observation if is_valid else None
 
 
 def _collect_voucher_epochs(voucher: Voucher, find: Callable[[bytes], AnyRecord | None]) -> _EpochLinks:
     return tuple(record.body for record in filter_by_body_type(RecognizedEpoch, map(find, voucher.epochs)))
 
 
-@lru_cache(maxsize=KEPT_MAX)
+@lru_cache(maxsize=CACHED_RESULTS_MAX)
 def _verify_quorum(voucher: Voucher, links: _EpochLinks) -> VoucherQuorum | None:
     chain, statement = _verify_chain(links), voucher.statement
     if not chain or (chain[-1].coalition, chain[-1].id) != (statement.coalition, statement.epoch):
         return None
     signed = filter_by_body_type(
-        Observation, (verify_voucher_signature(word, statement, chain[-1]) for word in voucher.words)
+        Observation,
+        (verify_voucher_signature(signature, statement, chain[-1]) for signature in voucher.words),
     )
     members, keys = {record.member for record in signed}, {record.header.key for record in signed}
-    is_enough = len(members) == len(keys) == len(voucher.words) >= chain[-1].quorum
-    return VoucherQuorum(chain, tuple(sorted(members))) if is_enough else None
+    has_quorum = len(members) == len(keys) == len(voucher.words) >= chain[-1].quorum
+    return VoucherQuorum(chain, tuple(sorted(members))) if has_quorum else None
 
 
-@lru_cache(maxsize=KEPT_MAX)
+@lru_cache(maxsize=CACHED_RESULTS_MAX)
 def _verify_chain(links: _EpochLinks) -> tuple[EpochState, ...]:
     """The epochs from a genesis on; empty if one of them does not verify."""
     states: list[EpochState] = []
@@ -111,18 +113,18 @@ def _verify_chain(links: _EpochLinks) -> tuple[EpochState, ...]:
     return tuple(states)
 
 
-@lru_cache(maxsize=KEPT_MAX)
+@lru_cache(maxsize=CACHED_RESULTS_MAX)
 def _get_successor_start_time(links: _EpochLinks, later: RecognizedEpoch) -> int | None:
     chain = _verify_chain(links)
     state = _verify_next_epoch(chain[-1], later) if chain else None
     return state.body.started if state is not None else None
 
 
-def _verify_next_epoch(before: EpochState | None, link: RecognizedEpoch) -> EpochState | None:
+def _verify_next_epoch(previous: EpochState | None, link: RecognizedEpoch) -> EpochState | None:
     try:
         record = decode_record(link.epoch)
-        if before is None:
+        if previous is None:
             return verify_genesis(record)
-        return verify_successor(before, record, [decode_record(commit) for commit in link.commits])
+        return verify_successor(previous, record, [decode_record(commit) for commit in link.commits])
     except (VerificationError, DecodeError):
         return None

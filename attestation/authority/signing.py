@@ -42,18 +42,18 @@ _SIGNATURE_BYTES: Final = 64
 _P256_KEY_BYTES: Final = 33
 _P256_SCALAR_BYTES: Final = 32
 _P256_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
-_KEYS_REMEMBERED_MAX: Final = 4_096
+_CACHED_KEYS_MAX: Final = 4_096
 """Keys whose check and id are remembered: a check costs as much as a signature, and a coalition has few keys."""
 _KEY_ID_DOMAIN: Final = b"comity key v1\x00"
 
 
-@lru_cache(maxsize=_KEYS_REMEMBERED_MAX)
+@lru_cache(maxsize=_CACHED_KEYS_MAX)
 def compute_key_id(key: PublicKey) -> bytes:
     """SHA-256 over domain, suite, a zero byte and the public key."""
     return sha256(_KEY_ID_DOMAIN + key.suite.encode() + b"\x00" + key.value)
 
 
-@lru_cache(maxsize=_KEYS_REMEMBERED_MAX)
+@lru_cache(maxsize=_CACHED_KEYS_MAX)
 def find_key_problem(key: PublicKey) -> str | None:
     """Why a key may not be admitted, or None.
 
@@ -195,8 +195,10 @@ def sign_record(header: Header, body_bytes: bytes, signer: Signer) -> SignedReco
 def add_signature(record: SignedRecord, signer: Signer) -> SignedRecord:
     """The record with one more signature (an epoch carries one per member). A valid one by the key stays."""
     message = encode_dsse_pae(PAYLOAD_TYPE, record.header_bytes)
-    own = (s.value for s in record.signatures if (s.key, s.suite) == (signer.key_id, signer.public_key.suite))
-    if any(verify_signature(signer.public_key, message, value) for value in own):
+    existing = (
+        s.value for s in record.signatures if (s.key, s.suite) == (signer.key_id, signer.public_key.suite)
+    )
+    if any(verify_signature(signer.public_key, message, value) for value in existing):
         return record
     others = tuple(s for s in record.signatures if s.key != signer.key_id)
     signatures = tuple(sorted((*others, sign_header(record.header_bytes, signer))))
@@ -213,5 +215,5 @@ def merge_signatures(left: SignedRecord, right: SignedRecord) -> SignedRecord:
         raise VerificationError(
             "record_foreign", "cannot merge signatures from two different records", right.id
         )
-    both = {s.key: s for s in (*left.signatures, *right.signatures)}
-    return assemble_record(left.header_bytes, left.body_bytes, tuple(both[key] for key in sorted(both)))
+    by_key = {s.key: s for s in (*left.signatures, *right.signatures)}
+    return assemble_record(left.header_bytes, left.body_bytes, tuple(by_key[key] for key in sorted(by_key)))

@@ -14,7 +14,7 @@ from typing import Final
 
 from comity.attestation.authority.signing import compute_key_id, find_holder_key_problem, verify_signature
 from comity.protocol.bodies.accountability import MisbehaviorProof
-from comity.protocol.bodies.contradictions import RULES, are_contradictory, decode_proof_records
+from comity.protocol.bodies.contradictions import CONTRADICTION_RULES, are_contradictory, decode_proof_records
 from comity.protocol.bodies.governance import (
     OWNER_POLICY_NAME,
     Commit,
@@ -56,7 +56,7 @@ class KnownKey:
     valid_until: int = INT_MAX
 
 
-_ROLES: Final[dict[str, frozenset[Role]]] = {
+_ALLOWED_ROLES: Final[dict[str, frozenset[Role]]] = {
     "members": frozenset({"members"}),
     "organization": frozenset({"organization"}),
     "ballot": frozenset({"ballot"}),
@@ -75,16 +75,18 @@ class KeyDirectory:
     """
 
     def __init__(self) -> None:
-        self._own: dict[tuple[str, bytes], KnownKey] = {}
-        self._vouched: dict[bytes, KnownKey] = {}
+        self._organization_keys: dict[tuple[str, bytes], KnownKey] = {}
+        self._certified_keys: dict[bytes, KnownKey] = {}
         self._ballot_keys: dict[tuple[str, bytes], KnownKey] = {}
 
     def add_member_keys(self, members: tuple[Member, ...], ballot_keys: tuple[PublicKey, ...] = ()) -> None:
         """Add the organizations' own keys, and their keys for ballots, from a verified epoch."""
         for member in members:
             for key in member.keys:
-                own_key_id = compute_key_id(key)
-                self._own[member.id, own_key_id] = KnownKey(member.id, key, "organization", own_key_id)
+                organization_key_id = compute_key_id(key)
+                self._organization_keys[member.id, organization_key_id] = KnownKey(
+                    member.id, key, "organization", organization_key_id
+                )
         for member, key in zip(members, ballot_keys, strict=False):
             ballot_key_id = compute_key_id(key)
             self._ballot_keys[member.id, ballot_key_id] = KnownKey(member.id, key, "ballot", ballot_key_id)
@@ -93,7 +95,7 @@ class KeyDirectory:
         """Add the key that a verified node certificate or credential vouches for."""
         body = verified.body
         if isinstance(body, NodeCertificate | Credential):
-            self._vouched[verified.id] = KnownKey(
+            self._certified_keys[verified.id] = KnownKey(
                 member=verified.member,
                 key=body.key,
                 role="node" if isinstance(body, NodeCertificate) else "subject",
@@ -106,9 +108,9 @@ class KeyDirectory:
         """The author's key, by the source that the header names."""
         if header.authority is None:
             # A key for ballots signs nothing else, even if it is the key of a node, too.
-            keys = self._ballot_keys if KINDS[header.kind].signer == "ballot" else self._own
+            keys = self._ballot_keys if KINDS[header.kind].signer == "ballot" else self._organization_keys
             return keys.get((header.member, header.key))
-        author_key = self._vouched.get(header.authority)
+        author_key = self._certified_keys.get(header.authority)
         if (
             author_key is None
             or author_key.member != header.member
@@ -123,10 +125,10 @@ class KeyDirectory:
         A proof also needs the authorities of both records that it shows.
         """
         authority = record.header.authority
-        if authority is not None and authority not in self._vouched:
+        if authority is not None and authority not in self._certified_keys:
             return authority
         return next(
-            (needed for needed in _list_proof_authorities(record) if needed not in self._vouched), None
+            (needed for needed in _list_proof_authorities(record) if needed not in self._certified_keys), None
         )
 
 
@@ -148,7 +150,7 @@ def verify_record(
         DecodeError: the body does not have the form of its kind.
     """
     header = record.header
-    allowed_roles = _ROLES[record.kind.signer]
+    allowed_roles = _ALLOWED_ROLES[record.kind.signer]
     if len(record.signatures) != 1:
         raise VerificationError(
             "signatures_many", f"expected exactly one signature, got {len(record.signatures)}", record.id
@@ -266,28 +268,28 @@ def _require_valid_proof(record: SignedRecord, proof: MisbehaviorProof, director
 
     Spec: docs/spec/accountability.md section 1.
     """
-    kind = RULES.get(proof.rule)
+    kind = CONTRADICTION_RULES.get(proof.rule)
     if kind is None:
         return
     try:
         pair = decode_proof_records(proof)
-        for exhibit in pair:
-            if exhibit.header.kind != kind or exhibit.header.coalition != record.header.coalition:
+        for proof_record in pair:
+            if proof_record.header.kind != kind or proof_record.header.coalition != record.header.coalition:
                 raise VerificationError(
                     "proof_wrong",
                     f"a proof of {proof.rule} requires two {kind} records from the same coalition as"
                     " evidence of the violation",
                 )
-        one, other = (verify_record(exhibit, directory) for exhibit in pair)
+        first, second = (verify_record(proof_record, directory) for proof_record in pair)
     except (VerificationError, DecodeError) as exc:
         raise VerificationError("proof_wrong", str(exc), record.id) from exc
-    if not are_contradictory(one, other):
+    if not are_contradictory(first, second):
         raise VerificationError(
             "proof_wrong",
             f"the two records do not prove {proof.rule}, because they do not contradict each other",
             record.id,
         )
-    if record.header.subject != tuple(sorted((one.id, other.id))):
+    if record.header.subject != tuple(sorted((first.id, second.id))):
         raise VerificationError(
             "proof_wrong",
             "the proof's subjects must be exactly its two records (its header must list their IDs and no"
@@ -307,4 +309,6 @@ def _list_proof_authorities(record: SignedRecord) -> tuple[bytes, ...]:
         pair = decode_proof_records(decode_body(record, MisbehaviorProof))
     except DecodeError:
         return ()
-    return tuple(exhibit.header.authority for exhibit in pair if exhibit.header.authority is not None)
+    return tuple(
+        proof_record.header.authority for proof_record in pair if proof_record.header.authority is not None
+    )

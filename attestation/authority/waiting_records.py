@@ -12,9 +12,9 @@ from typing import Final, TypeAlias
 
 from comity.protocol.serialization.envelope import Signature, SignedRecord
 
-PARKED_MAX: Final = 512
+WAITING_RECORDS_MAX: Final = 512
 """Waiting records of one source. Beyond this, the oldest is dropped; it is pulled again with its authority."""
-PARKED_BYTES_MAX: Final = 4 * 1_048_576
+WAITING_BYTES_MAX: Final = 4 * 1_048_576
 """Bytes of the waiting records of one source: one answer of a peer."""
 SOURCES_MAX: Final = 256
 """Sources with records that wait: more than there are members with a node each."""
@@ -31,35 +31,40 @@ class WaitingRecords:
         self._sources: OrderedDict[str, OrderedDict[_CopyKey, tuple[SignedRecord, bytes]]] = OrderedDict()
         self._bytes: dict[str, int] = {}
 
-    def enqueue(self, record: SignedRecord, source: str, wanted: bytes) -> None:
+    def enqueue(self, record: SignedRecord, source: str, authority_id: bytes) -> None:
         """Let a record wait for the authority `wanted`. Beyond the limits, the oldest record or source is dropped."""
-        share = self._sources.setdefault(source, OrderedDict())
-        copy = (record.id, record.signatures, record.body_bytes is None)
-        if copy in share:
+        queue = self._sources.setdefault(source, OrderedDict())
+        copy_key = (record.id, record.signatures, record.body_bytes is None)
+        if copy_key in queue:
             return
-        share[copy] = (record, wanted)
+        queue[copy_key] = (record, authority_id)
         self._bytes[source] = self._bytes.get(source, 0) + _compute_record_size(record)
-        while len(share) > PARKED_MAX or self._bytes[source] > PARKED_BYTES_MAX:
-            _, (oldest, _) = share.popitem(last=False)
+        while len(queue) > WAITING_RECORDS_MAX or self._bytes[source] > WAITING_BYTES_MAX:
+            _, (oldest, _) = queue.popitem(last=False)
             self._bytes[source] -= _compute_record_size(oldest)
         while len(self._sources) > SOURCES_MAX:
-            forgotten, _ = self._sources.popitem(last=False)
-            del self._bytes[forgotten]
+            evicted, _ = self._sources.popitem(last=False)
+            del self._bytes[evicted]
 
     def pop_for_authority(self, authority: bytes) -> list[tuple[SignedRecord, str]]:
         """Remove the records that waited for an authority, and return them with their sources."""
         released: list[tuple[SignedRecord, str]] = []
-        for source, share in self._sources.items():
-            for copy in [c for c, (_, wanted) in share.items() if wanted == authority]:
-                record, _ = share.pop(copy)
+        for source, queue in self._sources.items():
+            for copy_key in [c for c, (_, authority_id) in queue.items() if authority_id == authority]:
+                record, _ = queue.pop(copy_key)
                 self._bytes[source] -= _compute_record_size(record)
                 released.append((record, source))
         return sorted(released, key=lambda pair: (pair[0].id, pair[1]))
 
     def list_missing_authorities(self) -> tuple[bytes, ...]:
         """Ids of the authorities that records wait for. Sources take turns, so no source crowds out another."""
-        turns = [dict.fromkeys(wanted for _, wanted in share.values()) for share in self._sources.values()]
-        ordered = (wanted for turn in zip_longest(*turns) for wanted in turn if wanted is not None)
+        turns = [
+            dict.fromkeys(authority_id for _, authority_id in queue.values())
+            for queue in self._sources.values()
+        ]
+        ordered = (
+            authority_id for turn in zip_longest(*turns) for authority_id in turn if authority_id is not None
+        )
         return tuple(dict.fromkeys(ordered))
 
 

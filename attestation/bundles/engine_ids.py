@@ -23,8 +23,8 @@ from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.verified import filter_by_body_type
 
-NEWEST: Final = max(Edition)
-_RELEASED: Final = {
+NEWEST_EDITION: Final = max(Edition)
+_RELEASED_ENGINE_IDS: Final = {
     bytes.fromhex("0c4d864b6295807d41ca21173aa42b8f24efcb9d3dce6b8fa80fba16c155e35b"): Edition.FIRST,
     bytes.fromhex("c994ec159152df0ed37a72004b6b29620476d3b2412ee781e5b6ce6161385ceb"): Edition.SECOND,
     bytes.fromhex("19d82c3ed28e48a98ac015fd32522990290271129ab5aca60a2752f83962864d"): Edition.THIRD,
@@ -39,18 +39,18 @@ def get_vectors_filename(edition: Edition) -> str:
     return f"conformance-{edition}.bundle"
 
 
-def read_conformance_vectors(edition: Edition = NEWEST) -> bytes:
+def read_conformance_vectors(edition: Edition = NEWEST_EDITION) -> bytes:
     """The conformance vectors of an edition: a bundle whose votes are to be judged again."""
     return resources.files("comity.attestation.bundles").joinpath(get_vectors_filename(edition)).read_bytes()
 
 
 @cache
-def compute_vectors_digest(edition: Edition = NEWEST) -> bytes:
+def compute_vectors_digest(edition: Edition = NEWEST_EDITION) -> bytes:
     return sha256(read_conformance_vectors(edition))
 
 
 @cache
-def compute_engine_id(edition: Edition = NEWEST) -> bytes:
+def compute_engine_id(edition: Edition = NEWEST_EDITION) -> bytes:
     """The digest of this engine's results over the vectors, in the order of the votes' ids.
 
     Raises:
@@ -59,17 +59,17 @@ def compute_engine_id(edition: Edition = NEWEST) -> bytes:
     return compute_results_digest(read_conformance_vectors(edition), edition)
 
 
-def compute_results_digest(data: bytes, edition: Edition = NEWEST) -> bytes:
+def compute_results_digest(data: bytes, edition: Edition = NEWEST_EDITION) -> bytes:
     """SHA-256 over the judgements of every vote of a bundle, in the order of their ids."""
-    held, governances = read_bundle_without_roots(data, edition)
+    records, governances = read_bundle_without_roots(data, edition)
     results: list[bytes] = []
-    for vote in filter_by_body_type(Vote, map(held.get, sorted(held))):
-        judgement = evaluate_vote_request(build_vote_context(vote, held, governances[vote.body.epoch]))
-        if isinstance(judgement, EvaluationFault):
+    for vote in filter_by_body_type(Vote, map(records.get, sorted(records))):
+        evaluation = evaluate_vote_request(build_vote_context(vote, records, governances[vote.body.epoch]))
+        if isinstance(evaluation, EvaluationFault):
             raise LocalProtocolError(
-                f"cannot evaluate the conformance vector {vote.id.hex()[:16]}: {judgement.code}"
+                f"cannot evaluate the conformance vector {vote.id.hex()[:16]}: {evaluation.code}"
             )
-        results.append(encode({"expires": judgement.expires, "working": judgement.working}))
+        results.append(encode({"expires": evaluation.expires, "working": evaluation.trace}))
     return sha256(b"".join(results))
 
 
@@ -77,7 +77,7 @@ class _LazyEngineMap(Mapping[bytes, Edition]):
     """The engines by id. An id is computed when it is first needed: each takes a third of a second."""
 
     def __getitem__(self, engine: bytes) -> Edition:
-        for edition in (_RELEASED.get(engine, NEWEST), *reversed(Edition)):
+        for edition in (_RELEASED_ENGINE_IDS.get(engine, NEWEST_EDITION), *reversed(Edition)):
             if compute_engine_id(edition) == engine:
                 return edition
         raise KeyError(engine)

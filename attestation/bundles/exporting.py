@@ -18,7 +18,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import AnyRecord
 
 
-def export_bundle(targets: Iterable[bytes], holdings: RecordSet) -> Bundle:
+def export_bundle(targets: Iterable[bytes], record_set: RecordSet) -> Bundle:
     """A complete bundle of the targets.
 
     Raises:
@@ -26,24 +26,25 @@ def export_bundle(targets: Iterable[bytes], holdings: RecordSet) -> Bundle:
     """
     target_ids = tuple(sorted(set(targets)))
     records = {
-        record_id: record.record for record_id, record in collect_bundle_records(target_ids, holdings).items()
+        record_id: record.record
+        for record_id, record in collect_bundle_records(target_ids, record_set).items()
     }
-    records |= {commit.id: commit for commit in _iter_epoch_commits(holdings)}
+    records |= {commit.id: commit for commit in _iter_epoch_commits(record_set)}
     return Bundle(
-        coalition=holdings.epoch.coalition,
+        coalition=record_set.epoch.coalition,
         targets=target_ids,
-        epochs=holdings.list_epoch_records(),
+        epochs=record_set.list_epoch_records(),
         records=tuple(records[record_id] for record_id in sorted(records)),
     )
 
 
-def collect_bundle_records(targets: Iterable[bytes], holdings: RecordSet) -> dict[bytes, AnyRecord]:
+def collect_bundle_records(targets: Iterable[bytes], record_set: RecordSet) -> dict[bytes, AnyRecord]:
     """The targets, all that they depend on, and the taxonomies and policies under which their votes were cast.
 
     Raises:
         VerificationError: `record_missing`.
     """
-    records, missing = collect_with_dependencies(targets, holdings.get)
+    records, missing = collect_with_dependencies(targets, record_set.get)
     if missing:
         raise VerificationError(
             "record_missing",
@@ -53,29 +54,29 @@ def collect_bundle_records(targets: Iterable[bytes], holdings: RecordSet) -> dic
         )
     voted_epochs = {record.body.epoch for record in records.values() if isinstance(record.body, Vote)}
     bodies = collect_taxonomy_and_policy_digests(
-        {epoch_id: epoch.body for epoch_id, epoch in holdings.epochs.items()}, voted_epochs
+        {epoch_id: epoch.body for epoch_id, epoch in record_set.epochs.items()}, voted_epochs
     )
-    governing: list[bytes] = []
+    policy_ids: list[bytes] = []
     for kind, digest in sorted(bodies):
-        record = holdings.find_by_body_digest(kind, digest)
+        record = record_set.find_by_body_digest(kind, digest)
         if record is None:
             raise VerificationError("record_missing", f"the epoch's {kind} {digest.hex()[:16]} is missing")
-        governing.append(record.id)
-    governing_records, missing = collect_with_dependencies(governing, holdings.get)
+        policy_ids.append(record.id)
+    policy_records, missing = collect_with_dependencies(policy_ids, record_set.get)
     if missing:
         raise VerificationError(
             "record_missing", "a record that a policy or taxonomy depends on is missing", missing[0]
         )
-    return records | governing_records
+    return records | policy_records
 
 
-def _iter_epoch_commits(holdings: RecordSet) -> Iterator[SignedRecord]:
+def _iter_epoch_commits(record_set: RecordSet) -> Iterator[SignedRecord]:
     """The commits that chose the epochs.
 
     They are selected from all held commits, in the way that a verifier selects from the commits of the bundle. So both
     select the same commits, even if a further commit is a target.
     """
-    commits = [record.record for record in holdings.state.list_by_kind("commit")]
-    for previous, epoch in pairwise(holdings.epochs.values()):
+    commits = [record.record for record in record_set.state.list_by_kind("commit")]
+    for previous, epoch in pairwise(record_set.epochs.values()):
         if previous.has_ballots:
             yield from select_quorum_commits(previous, epoch.id, (*epoch.commits, *commits))

@@ -142,8 +142,8 @@ def verify_bundle(
     bundle = decode_bundle(data)
     epochs = _verify_epochs_against_roots(bundle, roots)
     progress("verifying signatures", 0, len(bundle.records))
-    holdings = _verify_records(bundle, epochs.values())
-    records = _require_exact_dependencies(bundle, holdings, epochs)
+    record_set = _verify_records(bundle, epochs.values())
+    records = _require_exact_dependencies(bundle, record_set, epochs)
     _require_compilable_rules(records, epochs)
     # The targets, and the votes, permits, starts and inputs behind them. Another record's flaw may explain a refusal.
     must_be_valid = _collect_ids_to_validate(bundle.targets, records)
@@ -152,18 +152,18 @@ def verify_bundle(
         progress("checking rules", done, len(must_be_valid))
         _require_record_justified(records[record_id], records, epochs, certificates)
     _require_unique_versions(records, must_be_valid)
-    rejudged, why_not_rejudged = _reevaluate_votes(
-        records, must_be_valid, holdings, epochs, engines, progress
+    reevaluated, why_not_rejudged = _reevaluate_votes(
+        records, must_be_valid, record_set, epochs, engines, progress
     )
-    code = {} if why_not_rejudged else _describe_target_code(bundle.targets, records, holdings, epochs)
+    code = {} if why_not_rejudged else _describe_target_code(bundle.targets, records, record_set, epochs)
     versions = filter_by_body_type(MaterializationRecord, map(records.get, sorted(must_be_valid)))
-    vouched = [] if why_not_rejudged else _find_vouched_origins(versions, records, holdings)
+    vouched = [] if why_not_rejudged else _find_vouched_origins(versions, records, record_set)
     return BundleReport(
         level="signed" if why_not_rejudged else "re-judged",
         coalition=bundle.coalition,
         epoch_number=max(state.number for state in epochs.values()),
         records=len(records),
-        votes_rejudged=rejudged,
+        votes_rejudged=reevaluated,
         why_not_rejudged=why_not_rejudged,
         kinds=dict(sorted(Counter(record.header.kind for record in records.values()).items())),
         targets=tuple(
@@ -173,12 +173,12 @@ def verify_bundle(
         notes=tuple(_iter_late_permit_notes((records[record_id] for record_id in must_be_valid), epochs)),
         members_changed=tuple(_iter_membership_changes(epochs.values(), roots.epoch_number)),
         crossed_into=tuple(sorted(_find_unvouched_assets(versions, records, vouched))),
-        vouched=tuple(vouching for _, vouching in vouched),
+        vouched=tuple(vouched_input for _, vouched_input in vouched),
     )
 
 
 def _describe_target_code(
-    targets: Iterable[bytes], records: _Records, holdings: RecordSet, epochs: _Epochs
+    targets: Iterable[bytes], records: _Records, record_set: RecordSet, epochs: _Epochs
 ) -> dict[bytes, dict[str, str]]:
     """For each target that is a version with a code digest: that digest, and the authors and reviewers who counted."""
     descriptions: dict[bytes, dict[str, str]] = {}
@@ -194,29 +194,32 @@ def _describe_target_code(
             if not includes_version:
                 continue
             if permit.id not in by_permit:
-                governance = holdings.compile_governance(epochs[permit.body.epoch], (b"", Edition.FOURTH))
+                governance = record_set.compile_governance(epochs[permit.body.epoch], (b"", Edition.FOURTH))
                 votes = filter_by_body_type(Vote, map(records.get, permit.body.votes))
-                cases = (build_vote_context(vote, records, governance) for vote in votes if governance)
-                by_permit[permit.id] = find_common_code_statements(cases)
+                contexts = (build_vote_context(vote, records, governance) for vote in votes if governance)
+                by_permit[permit.id] = find_common_code_statements(contexts)
             code = by_permit[permit.id][index]
-            forges = (review.chain.subject for review in code.reviews if not review.by_person)
+            forge_reviewers = (review.chain.subject for review in code.reviews if not review.by_person)
             descriptions[version.id] = {
                 "code_digest": group.source.hex(),
                 "authors": ", ".join(code.to_code_facts().authors),
                 "reviewers": ", ".join(code.to_code_facts().reviewers),
-                "forge_reviews": ", ".join(forges),
+                "forge_reviews": ", ".join(forge_reviewers),
             }
     return descriptions
 
 
-def find_common_code_statements(cases: Iterable[EvaluationContext]) -> list[ValidCodeStatements]:
+def find_common_code_statements(contexts: Iterable[EvaluationContext]) -> list[ValidCodeStatements]:
     """For each class: the statements about its code that count in every one of these cases.
 
     The cases of one ask can differ, because a voter may know that a statement was withdrawn.
     """
-    distinct_cases = {(case.ask.id, *(record.id for record in case.candidates)): case for case in cases}
-    by_class = zip(*map(list_valid_code_statements, distinct_cases.values()), strict=True)
-    return [reduce(_intersect_code_statements, by_case) for by_case in by_class]
+    distinct_contexts = {
+        (context.vote_request.id, *(record.id for record in context.candidates)): context
+        for context in contexts
+    }
+    by_group = zip(*map(list_valid_code_statements, distinct_contexts.values()), strict=True)
+    return [reduce(_intersect_code_statements, by_context) for by_context in by_group]
 
 
 def _intersect_code_statements(
@@ -230,22 +233,22 @@ def _intersect_code_statements(
 def _find_vouched_origins(
     versions: Iterable[VerifiedRecord[MaterializationRecord]],
     records: Mapping[bytes, AnyRecord],
-    holdings: RecordSet,
+    record_set: RecordSet,
 ) -> list[tuple[bytes, VouchedOrigins]]:
     """The vouchers under which data crossed into these versions, each with the id of the version's intent."""
     vouched: list[tuple[bytes, VouchedOrigins]] = []
 
     @cache
     def get_epoch_governance(epoch: bytes) -> Governance | None:
-        return holdings.compile_governance(holdings.epochs[epoch], (b"", Edition.FOURTH))
+        return record_set.compile_governance(record_set.epochs[epoch], (b"", Edition.FOURTH))
 
-    crossing_classes: dict[tuple[bytes, str], dict[int, PartitionGroup]] = {}
+    crossing_groups: dict[tuple[bytes, str], dict[int, PartitionGroup]] = {}
     for version in versions:
         permitted = find_permitted_partition(version.body, records.get)
         if permitted is not None and permitted.group.crossings:
-            classes = crossing_classes.setdefault((version.body.permit, version.body.asset), {})
+            classes = crossing_groups.setdefault((version.body.permit, version.body.asset), {})
             classes[permitted.claim.index] = permitted.group
-    for (permit_id, asset), classes in sorted(crossing_classes.items()):
+    for (permit_id, asset), classes in sorted(crossing_groups.items()):
         permit, groups = records[permit_id].as_type(Permit).body, list(classes.values())
         origins = {crossing.origin for group in groups for crossing in group.crossings if crossing.vouched}
         if not origins:
@@ -254,11 +257,11 @@ def _find_vouched_origins(
         if governance is None:
             continue
         vouched += (
-            (permit.intent, vouching)
-            for vouching in list_vouched_origins(permit, groups, records.get, governance)
-            if vouching.asset == asset and not origins.isdisjoint(vouching.origins)
+            (permit.intent, vouched_input)
+            for vouched_input in list_vouched_origins(permit, groups, records.get, governance)
+            if vouched_input.asset == asset and not origins.isdisjoint(vouched_input.origins)
         )
-    return sorted(vouched, key=lambda pair: (pair[1].asset, pair[1].by.record.body.not_after))
+    return sorted(vouched, key=lambda pair: (pair[1].asset, pair[1].voucher.record.body.not_after))
 
 
 def _find_unvouched_assets(
@@ -269,8 +272,8 @@ def _find_unvouched_assets(
     """The assets of these versions that are made from another coalition's data without a voucher."""
     outputs = {(version.body.intent, version.body.asset) for version in versions}
     vouched_origins: dict[tuple[bytes, str], set[bytes]] = {}
-    for intent_id, vouching in vouched:
-        vouched_origins.setdefault((intent_id, vouching.asset), set()).update(vouching.origins)
+    for intent_id, vouched_input in vouched:
+        vouched_origins.setdefault((intent_id, vouched_input.asset), set()).update(vouched_input.origins)
     assets: set[str] = set()
     for intent_id in {intent for intent, _ in outputs}:
         for group in records[intent_id].as_type(Intent).body.classes:
@@ -283,8 +286,8 @@ def _find_unvouched_assets(
 
 
 def _iter_membership_changes(epochs: Iterable[EpochState], pinned: int) -> Iterator[MembershipChange]:
-    chained = sorted(epochs, key=lambda state: state.number)[pinned:]
-    for before, after in pairwise(chained):
+    ordered = sorted(epochs, key=lambda state: state.number)[pinned:]
+    for before, after in pairwise(ordered):
         old, new = before.members, after.members
         joined = tuple(sorted(new.keys() - old.keys()))
         left = tuple(sorted(old.keys() - new.keys()))
@@ -299,14 +302,14 @@ def _iter_late_permit_notes(records: Iterable[AnyRecord], epochs: _Epochs) -> It
 
     Either the members signed the next epoch slowly, or somebody used old keys.
     """
-    numbered = {state.number: state for state in epochs.values()}
+    by_number = {state.number: state for state in epochs.values()}
     late: dict[int, list[int]] = {}
     for permit in filter_by_body_type(Permit, records):
         after = epochs[permit.body.epoch].number + 1
-        if is_superseded(permit.body, numbered.get(after)):
+        if is_superseded(permit.body, by_number.get(after)):
             late.setdefault(after, []).append(permit.body.t)
     for after, times in sorted(late.items()):
-        drafted = format_utc_timestamp(numbered[after].body.started)
+        drafted = format_utc_timestamp(by_number[after].body.started)
         yield (
             f"permits issued under epoch {after - 1} after epoch {after} was drafted ({drafted}):"
             f" {len(times)}, most recently on {format_utc_timestamp(max(times))}"
@@ -343,14 +346,14 @@ def _verify_bundle_epochs(bundle: Bundle) -> tuple[EpochState, ...]:
 
 def _verify_records(bundle: Bundle, epochs: Iterable[EpochState]) -> RecordSet:
     """Verify all records under the epochs' keys. Raise if one is rejected, or lacks the record that names its key."""
-    holdings = RecordSet({b"": max(Edition)}, examines=False)
+    record_set = RecordSet({b"": max(Edition)}, examines=False)
     for state in epochs:
-        holdings.adopt_epoch(state.verified.record, commits=state.commits)
+        record_set.adopt_epoch(state.verified.record, commits=state.commits)
     # Records that vouch for keys come first, so that no record has to wait for its authority.
     authorities = [
         record for record in bundle.records if record.header.kind in ("node_certificate", "credential")
     ]
-    admission = holdings.admit((*authorities, *bundle.records))
+    admission = record_set.admit((*authorities, *bundle.records))
     if admission.rejected:
         record, problem = admission.rejected[0]
         if isinstance(problem, VerificationError):
@@ -363,14 +366,14 @@ def _verify_records(bundle: Bundle, epochs: Iterable[EpochState]) -> RecordSet:
             "no certificate or credential covers the signing key, so the record's signer cannot be verified",
             waiting,
         )
-    return holdings
+    return record_set
 
 
-def _require_exact_dependencies(bundle: Bundle, holdings: RecordSet, epochs: _Epochs) -> _Records:
+def _require_exact_dependencies(bundle: Bundle, record_set: RecordSet, epochs: _Epochs) -> _Records:
     """The records that the targets depend on. The bundle must hold exactly these."""
-    records = collect_bundle_records(bundle.targets, holdings)
+    records = collect_bundle_records(bundle.targets, record_set)
     commit_ids = {commit.id for state in epochs.values() for commit in state.commits}
-    records |= {commit.id: commit for commit in map(holdings.peek, commit_ids) if commit is not None}
+    records |= {commit.id: commit for commit in map(record_set.peek, commit_ids) if commit is not None}
     for record in bundle.records:
         if record.id not in records:
             raise VerificationError(
@@ -433,12 +436,12 @@ def _list_supporting_ids(record: AnyRecord, records: _Records) -> tuple[bytes, .
 
 def _list_permit_inputs(permit: Permit, records: _Records) -> tuple[bytes, ...]:
     """The inputs of the classes that a permit claims, if its ask relied on them."""
-    intent, ask = records[permit.intent].body, records[permit.ask].body
-    if not isinstance(intent, Intent) or not isinstance(ask, VoteRequest):
+    intent, vote_request = records[permit.intent].body, records[permit.ask].body
+    if not isinstance(intent, Intent) or not isinstance(vote_request, VoteRequest):
         return ()
     classes = [intent.classes[claim.index] for claim in permit.claims if claim.index < len(intent.classes)]
     input_ids = {input_id for group in classes for input_id in group.collect_input_ids()}
-    return tuple(input_ids if ask.lineage else input_ids.intersection(ask.relied))
+    return tuple(input_ids if vote_request.lineage else input_ids.intersection(vote_request.relied))
 
 
 def _raise_if_problem(problem: Finding | None, record: AnyRecord) -> None:
@@ -460,14 +463,22 @@ def _require_record_justified(
         case Permit() | Refusal():
             epoch = epochs.get(body.epoch)
             intent = records[body.intent]
-            ask = records[body.ask]
-            if epoch is None or not has_body_type(intent, Intent) or not has_body_type(ask, VoteRequest):
+            vote_request = records[body.ask]
+            if (
+                epoch is None
+                or not has_body_type(intent, Intent)
+                or not has_body_type(vote_request, VoteRequest)
+            ):
                 raise VerificationError(
                     "permit_wrong",
                     "the decision does not refer to a valid intent, vote request, and epoch",
                     record.id,
                 )
-            if ask.body.intent != intent.id or ask.body.t != body.t or ask.member != intent.member:
+            if (
+                vote_request.body.intent != intent.id
+                or vote_request.body.t != body.t
+                or vote_request.member != intent.member
+            ):
                 raise VerificationError("ask_mixed", "the vote request does not match the intent", record.id)
             if has_body_type(record, Permit):
                 _raise_if_problem(certificates.check_permit(record, intent, records, epoch), record)
@@ -536,7 +547,7 @@ def _require_unique_versions(records: _Records, must_be_valid: frozenset[bytes])
 def _reevaluate_votes(
     records: _Records,
     must_be_valid: frozenset[bytes],
-    holdings: RecordSet,
+    record_set: RecordSet,
     epochs: _Epochs,
     engines: Mapping[bytes, Edition],
     progress: OnProgress,
@@ -546,7 +557,7 @@ def _reevaluate_votes(
     The first vote by an unknown engine ends the check without an error. Returns the number judged, and why it stopped.
     """
     compiled: dict[tuple[bytes, bytes], Governance] = {}
-    judged: _EvaluationCache = {}
+    evaluation_cache: _EvaluationCache = {}
     votes = filter_by_body_type(Vote, map(records.get, sorted(must_be_valid)))
     for count, vote in enumerate(votes):
         progress("re-evaluating votes", count, len(votes))
@@ -555,13 +566,13 @@ def _reevaluate_votes(
             return count, "a vote was evaluated by an engine that this version of Comity does not recognize"
         governance = compiled.get((vote.body.epoch, engine))
         if governance is None:
-            governance = holdings.compile_governance(epochs[vote.body.epoch], (engine, engines[engine]))
+            governance = record_set.compile_governance(epochs[vote.body.epoch], (engine, engines[engine]))
             if governance is None:
                 raise VerificationError(
                     "record_missing", "a taxonomy or policy of the vote's epoch is missing", vote.id
                 )
             compiled[vote.body.epoch, engine] = governance
-        _reevaluate_vote(vote, records, governance, judged)
+        _reevaluate_vote(vote, records, governance, evaluation_cache)
     return len(votes), ""
 
 
@@ -569,19 +580,22 @@ def build_vote_context(
     vote: VerifiedRecord[Vote], records: Mapping[bytes, AnyRecord], governance: Governance
 ) -> EvaluationContext:
     """The case that a vote was cast on, from the records of a bundle."""
-    ask, intent = records[vote.body.ask].as_type(VoteRequest), records[vote.body.intent].as_type(Intent)
-    relied, _ = collect_request_dependencies(ask.body, intent, records.get)
-    relied.pop(vote.body.intent, None)
-    authorities = collect_authority_ids(intent, ask, relied, records.get)
+    vote_request, intent = (
+        records[vote.body.ask].as_type(VoteRequest),
+        records[vote.body.intent].as_type(Intent),
+    )
+    dependency_records, _ = collect_request_dependencies(vote_request.body, intent, records.get)
+    dependency_records.pop(vote.body.intent, None)
+    authorities = collect_authority_ids(intent, vote_request, dependency_records, records.get)
     adverse = tuple(records[record_id] for record_id in vote.body.adverse)
     return EvaluationContext(
         governance=governance,
         intent=intent,
-        ask=ask,
-        relied=relied,
+        vote_request=vote_request,
+        dependency_records=dependency_records,
         candidates=adverse,
         known={record_id: records[record_id] for record_id in authorities if record_id in records},
-        links=collect_reporter_credentials((*adverse, *relied.values()), records.get),
+        links=collect_reporter_credentials((*adverse, *dependency_records.values()), records.get),
     )
 
 
@@ -596,10 +610,10 @@ def read_bundle_without_roots(
     """
     bundle = decode_bundle(data)
     epochs = {state.id: state for state in _verify_bundle_epochs(bundle)}
-    holdings = _verify_records(bundle, epochs.values())
-    records = _require_exact_dependencies(bundle, holdings, epochs)
+    record_set = _verify_records(bundle, epochs.values())
+    records = _require_exact_dependencies(bundle, record_set, epochs)
     compiled = {
-        epoch_id: holdings.compile_governance(state, (b"", edition)) for epoch_id, state in epochs.items()
+        epoch_id: record_set.compile_governance(state, (b"", edition)) for epoch_id, state in epochs.items()
     }
     return records, {
         epoch_id: governance for epoch_id, governance in compiled.items() if governance is not None
@@ -607,7 +621,7 @@ def read_bundle_without_roots(
 
 
 def _reevaluate_vote(
-    vote: VerifiedRecord[Vote], records: _Records, governance: Governance, judged: _EvaluationCache
+    vote: VerifiedRecord[Vote], records: _Records, governance: Governance, evaluation_cache: _EvaluationCache
 ) -> None:
     """Judge the case of a vote again, and raise a `VerificationError` unless the vote states that judgement."""
     body = vote.body
@@ -618,30 +632,30 @@ def _reevaluate_vote(
             "vote_wrong", "the vote does not refer to a valid intent and vote request", vote.id
         )
     key = (body.intent, body.ask, body.epoch, body.engine, body.adverse)
-    if key not in judged:
-        case = build_vote_context(vote, records, governance)
-        judgement = evaluate_vote_request(case)
-        if isinstance(judgement, EvaluationFault):
-            raise VerificationError("judgement_fault", judgement.code, vote.id)
-        judged[key] = (case, judgement, build_vote_body(case, judgement))
-    case, judgement, expected = judged[key]
+    if key not in evaluation_cache:
+        context = build_vote_context(vote, records, governance)
+        evaluation = evaluate_vote_request(context)
+        if isinstance(evaluation, EvaluationFault):
+            raise VerificationError("judgement_fault", evaluation.code, vote.id)
+        evaluation_cache[key] = (context, evaluation, build_vote_body(context, evaluation))
+    context, evaluation, expected = evaluation_cache[key]
     if encode(msgspec.structs.replace(expected, salt=body.salt)) == vote.record.body_bytes:
         return
     # The vote may still be right, for example with a field that is not known here.
-    differs = list_differing_vote_fields(case, judgement, vote)
-    if differs:
+    differing_fields = list_differing_vote_fields(context, evaluation, vote)
+    if differing_fields:
         raise VerificationError(
             "judgement_differs",
-            f"re-evaluating the vote of {vote.member} gave a different result for: {', '.join(differs)}",
+            f"re-evaluating the vote of {vote.member} gave a different result for: {', '.join(differing_fields)}",
             vote.id,
         )
 
 
 def list_differing_vote_fields(
-    case: EvaluationContext, judgement: Evaluation, vote: VerifiedRecord[Vote]
+    context: EvaluationContext, evaluation: Evaluation, vote: VerifiedRecord[Vote]
 ) -> tuple[str, ...]:
     """The fields in which a signed vote differs from a judgement of its case, to the byte."""
-    body = build_vote_body(case, judgement)
+    body = build_vote_body(context, evaluation)
     return tuple(
         name
         for name in ("judgements", "adverse", "working", "expires", "engine", "epoch", "scope")
@@ -651,11 +665,11 @@ def list_differing_vote_fields(
 
 def _describe_target(record: AnyRecord, records: _Records, epochs: _Epochs) -> dict[str, str]:
     body = record.body
-    described = {"id": record.id.hex(), "kind": record.header.kind, "member": record.member}
+    description = {"id": record.id.hex(), "kind": record.header.kind, "member": record.member}
     if isinstance(body, MaterializationRecord):
-        described |= {"asset": body.asset, "partition": body.partition}
+        description |= {"asset": body.asset, "partition": body.partition}
     if record.header.governance is not None:
-        described["tier"] = str(record.header.governance.tier)
+        description["tier"] = str(record.header.governance.tier)
     if isinstance(body, MisbehaviorProof):
         certificates = [
             certificate.body for certificate in filter_by_body_type(NodeCertificate, records.values())
@@ -664,10 +678,10 @@ def _describe_target(record: AnyRecord, records: _Records, epochs: _Epochs) -> d
         accused = (
             get_accused_members(body) if forked_log is None else [get_member_id(forked_log.certificate.node)]
         )
-        described |= {"rule": body.rule, "accused": ", ".join(sorted(accused))}
+        description |= {"rule": body.rule, "accused": ", ".join(sorted(accused))}
     if record.header.outcome is not None:
-        described["outcome"] = record.header.outcome
+        description["outcome"] = record.header.outcome
     decision = records[body.permit].body if isinstance(body, MaterializationRecord | Start) else body
     if isinstance(decision, Permit | Refusal):
-        described["epoch"] = str(epochs[decision.epoch].number)
-    return described
+        description["epoch"] = str(epochs[decision.epoch].number)
+    return description

@@ -19,8 +19,8 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import Digest, Natural, ShortText, Timestamp, sha256
 from comity.protocol.serialization.toml_document import ROOTS, TomlFormat, parse_toml
 from comity.protocol.serialization.toml_values import (
-    DATE,
-    DIGEST,
+    DATE_DESCRIPTION,
+    DIGEST_DESCRIPTION,
     format_utc_timestamp,
     parse_hex_digest,
     quote_toml_string,
@@ -31,7 +31,7 @@ FINGERPRINT_DIGITS: Final = 64
 FINGERPRINT_DIGITS_MIN: Final = 32
 """The least that people compare: 128 bits. An attacker could find other roots with a shorter beginning by trying."""
 _HEX: Final = frozenset("0123456789abcdef")
-_HEADING: Final = """\
+_FILE_HEADER: Final = """\
 # Roots of a Comity coalition, for `comity verify --roots`.
 # Get this file, or its fingerprint, from the coalition itself, and never together with a bundle.
 """
@@ -48,14 +48,15 @@ class Roots(CanonicalStruct, frozen=True):
     """
 
     coalition: Annotated[
-        Digest, TomlFormat(f"the ID of the genesis epoch record, as {DIGEST}", parse_hex_digest)
+        Digest, TomlFormat(f"the ID of the genesis epoch record, as {DIGEST_DESCRIPTION}", parse_hex_digest)
     ]
     epoch_number: Annotated[Natural, TomlFormat("a non-negative integer")]
     epoch: Annotated[
-        Digest, TomlFormat(f"the ID of the record for that epoch number, as {DIGEST}", parse_hex_digest)
+        Digest,
+        TomlFormat(f"the ID of the record for that epoch number, as {DIGEST_DESCRIPTION}", parse_hex_digest),
     ]
     name: Annotated[ShortText, TomlFormat("a string of at most 255 characters")]
-    made: Annotated[Timestamp, TomlFormat(DATE, to_unix_seconds)]
+    made: Annotated[Timestamp, TomlFormat(DATE_DESCRIPTION, to_unix_seconds)]
 
 
 def compute_roots_fingerprint(roots: Roots) -> bytes:
@@ -70,17 +71,17 @@ def build_roots(epochs: Sequence[SignedRecord], number: int) -> Roots:
     return Roots(epochs[0].id, pinned.header.number, pinned.id, body.coalition_name, body.started)
 
 
-def require_fingerprint(given: str, roots: Roots, source: str = "roots.toml") -> None:
+def require_fingerprint(expected: str, roots: Roots, source: str = "roots.toml") -> None:
     """Compare roots with the fingerprint that somebody was told. Spaces and capital letters do not matter.
 
     Raises:
         ConfigError: the text is not a fingerprint, or too short a part of one.
         VerificationError: `roots_other`: the fingerprint is that of other roots.
     """
-    digits = "".join(given.split()).lower()
+    digits = "".join(expected.split()).lower()
     if not FINGERPRINT_DIGITS_MIN <= len(digits) <= FINGERPRINT_DIGITS or not _HEX.issuperset(digits):
         raise ConfigError(
-            f"Invalid fingerprint {given[: 2 * FINGERPRINT_DIGITS]!r}. Provide all {FINGERPRINT_DIGITS} hex"
+            f"Invalid fingerprint {expected[: 2 * FINGERPRINT_DIGITS]!r}. Provide all {FINGERPRINT_DIGITS} hex"
             f" digits, or at least the first {FINGERPRINT_DIGITS_MIN}."
         )
     actual = compute_roots_fingerprint(roots).hex()
@@ -127,7 +128,7 @@ def _decode_if_utf16(text: str | bytes) -> str | bytes:
 def format_roots(roots: Roots) -> str:
     """The text of a roots file, from which `parse_roots` reads the same."""
     return (
-        f"{_HEADING}"
+        f"{_FILE_HEADER}"
         f"# Fingerprint: {compute_roots_fingerprint(roots).hex()}\n\n"
         f"name = {quote_toml_string(roots.name)}\n"
         f"coalition = {quote_toml_string(roots.coalition.hex())}\n"

@@ -42,9 +42,9 @@ from comity.protocol.bodies.governance import Credential, OwnerPolicy, Suspensio
 from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.governance_index import (
-    NODES,
-    ORGANIZATION,
-    TAKING_BACK,
+    NODE_KEYS,
+    ORGANIZATION_KEYS,
+    REVOKING_KINDS,
     get_sequence_key,
     get_signer_keys,
 )
@@ -60,8 +60,8 @@ from comity.protocol.serialization.verified import (
     has_body_type,
 )
 
-_LAPSING: Final = list_kinds_with_trait("lapses")
-_REVOCABLE: Final = list_kinds_with_trait("revocable")
+_LAPSING_KINDS: Final = list_kinds_with_trait("lapses")
+_REVOCABLE_KINDS: Final = list_kinds_with_trait("revocable")
 
 ANCESTOR_FAILED: Final = "ancestor_failed"
 """Claim of a report that marks an actuation, because an input of it was found wrong later."""
@@ -84,22 +84,24 @@ class AdverseEffects:
     """
 
     ids: tuple[bytes, ...] = ()
-    struck: Mapping[bytes, str] = field(default_factory=dict[bytes, str])
-    against: Mapping[bytes, tuple[Finding, ...]] = field(default_factory=dict[bytes, tuple[Finding, ...]])
-    added: Mapping[bytes, AnyRecord] = field(default_factory=dict[bytes, AnyRecord])
+    voided: Mapping[bytes, str] = field(default_factory=dict[bytes, str])
+    findings_by_id: Mapping[bytes, tuple[Finding, ...]] = field(
+        default_factory=dict[bytes, tuple[Finding, ...]]
+    )
+    replacements: Mapping[bytes, AnyRecord] = field(default_factory=dict[bytes, AnyRecord])
     overflows: bool = False
-    marked: frozenset[bytes] = frozenset()
+    tainted: frozenset[bytes] = frozenset()
 
     def has_effect(self) -> bool:
-        return bool(self.ids or self.struck or self.against or self.marked)
+        return bool(self.ids or self.voided or self.findings_by_id or self.tainted)
 
 
-NOTHING = AdverseEffects()
+NO_ADVERSE_EFFECTS = AdverseEffects()
 
 
 def is_out_of_date(adverse: AdverseEffects, version: bytes) -> bool:
     """Whether a version was made under a list that has since excluded somebody, or from such a version."""
-    return any(finding.cause.code == OUT_OF_DATE for finding in adverse.against.get(version, ()))
+    return any(finding.cause.code == OUT_OF_DATE for finding in adverse.findings_by_id.get(version, ()))
 
 
 def is_out_of_date_report(body: object) -> bool:
@@ -110,25 +112,25 @@ def is_out_of_date_report(body: object) -> bool:
 
 
 def collect_relevant_ids(
-    records: Iterable[AnyRecord], intent: AnyRecord, ask: AnyRecord | None
+    records: Iterable[AnyRecord], intent: AnyRecord, vote_request: AnyRecord | None
 ) -> frozenset[bytes]:
     """The ids that an adverse record must name to concern an ask.
 
     They are the ids of the records that the ask relies on, of the intent and of the ask. The authorities over the
     keys of intent and ask are included, too, and those of relied records that stop counting with their authority.
     """
-    concerned = {record.id for record in records}
+    relevant_ids = {record.id for record in records}
     authorities = {
         record.authority
         for record in records
-        if record.authority is not None and record.header.kind in _LAPSING
+        if record.authority is not None and record.header.kind in _LAPSING_KINDS
     }
-    for record in (intent, ask):
+    for record in (intent, vote_request):
         if record is not None:
-            concerned.add(record.id)
+            relevant_ids.add(record.id)
             if record.authority is not None:
                 authorities.add(record.authority)
-    return frozenset(concerned | authorities)
+    return frozenset(relevant_ids | authorities)
 
 
 @dataclass(slots=True)
@@ -136,14 +138,14 @@ class _EffectCollector:
     """The effects of adverse records, collected one record after the other."""
 
     ids: list[bytes] = field(default_factory=list[bytes])
-    struck: dict[bytes, str] = field(default_factory=dict[bytes, str])
-    against: dict[bytes, tuple[Finding, ...]] = field(default_factory=dict[bytes, tuple[Finding, ...]])
-    added: dict[bytes, AnyRecord] = field(default_factory=dict[bytes, AnyRecord])
-    marked: set[bytes] = field(default_factory=set[bytes])
+    voided: dict[bytes, str] = field(default_factory=dict[bytes, str])
+    findings_by_id: dict[bytes, tuple[Finding, ...]] = field(default_factory=dict[bytes, tuple[Finding, ...]])
+    replacements: dict[bytes, AnyRecord] = field(default_factory=dict[bytes, AnyRecord])
+    tainted: set[bytes] = field(default_factory=set[bytes])
 
 
 def collect_input_authorities(
-    relied: Mapping[bytes, AnyRecord], find: Callable[[bytes], AnyRecord | None]
+    dependency_records: Mapping[bytes, AnyRecord], find: Callable[[bytes], AnyRecord | None]
 ) -> dict[bytes, dict[bytes, AnyRecord]]:
     """The authorities of each intent that is relied on, by the id of the intent.
 
@@ -151,20 +153,24 @@ def collect_input_authorities(
     made under these authorities. If one of the authorities is taken back, the inputs are marked.
     """
     by_intent: dict[bytes, dict[bytes, AnyRecord]] = {}
-    for record in filter_by_body_type(Intent, relied.values()):
-        named = (record.body.credential, record.authority)
-        first = [held for i in named if i is not None and (held := find(i)) is not None]
-        by_intent[record.id] = {link.id: link for link in first} | collect_author_credentials(first, find)
+    for record in filter_by_body_type(Intent, dependency_records.values()):
+        authority_ids = (record.body.credential, record.authority)
+        direct_authorities = [
+            authority for i in authority_ids if i is not None and (authority := find(i)) is not None
+        ]
+        by_intent[record.id] = {link.id: link for link in direct_authorities} | collect_author_credentials(
+            direct_authorities, find
+        )
     return by_intent
 
 
 def evaluate_adverse_records(
     candidates: Iterable[AnyRecord],
     intent: AnyRecord,
-    ask: VerifiedRecord[VoteRequest] | None,
-    relied: Mapping[bytes, AnyRecord],
+    vote_request: VerifiedRecord[VoteRequest] | None,
+    dependency_records: Mapping[bytes, AnyRecord],
     known: Mapping[bytes, AnyRecord],
-    speakers: ReportingRights,
+    reporting_rights: ReportingRights,
     now: int | None = None,
 ) -> AdverseEffects:
     """Sort out which candidates count, and what they do.
@@ -178,63 +184,69 @@ def evaluate_adverse_records(
         known: further records by id (authorities that the ask need not name).
         now: the time to judge at if there is no ask.
     """
-    everything = {**known, **relied, intent.id: intent}
-    if ask is not None:
-        everything[ask.id] = ask
-    concerned = collect_relevant_ids(relied.values(), intent, ask)
+    records_by_id = {**known, **dependency_records, intent.id: intent}
+    if vote_request is not None:
+        records_by_id[vote_request.id] = vote_request
+    relevant_ids = collect_relevant_ids(dependency_records.values(), intent, vote_request)
     # Reports about other records have no effect. A member that voted for a permit could otherwise fill later votes
     # with reports about its own vote.
-    reported = {i for i, r in relied.items() if isinstance(r.body, MaterializationRecord | Observation)} | {
-        intent.id
-    }
+    reportable_ids = {
+        i for i, r in dependency_records.items() if isinstance(r.body, MaterializationRecord | Observation)
+    } | {intent.id}
     effects = _EffectCollector()
-    places, vouchers = _ConflictIndex(relied.values()), filter_by_body_type(Voucher, relied.values())
-    under = collect_input_authorities(relied, everything.get)
+    conflicts, vouchers = (
+        _ConflictIndex(dependency_records.values()),
+        filter_by_body_type(Voucher, dependency_records.values()),
+    )
+    input_authorities = collect_input_authorities(dependency_records, records_by_id.get)
     # The relied records are compared with each other, too: anyone who judges again sees the same pairs.
-    whole = {**{r.id: r for r in candidates}, **relied}
-    t = ask.body.t if ask is not None else now
-    silent = _find_withdrawn_reports(whole, relied, speakers.links, t)
-    ordered = [whole[i] for i in sorted(whole) if i not in silent]
-    fallen: frozenset[bytes] = frozenset()
+    all_records = {**{r.id: r for r in candidates}, **dependency_records}
+    t = vote_request.body.t if vote_request is not None else now
+    withdrawn = _find_withdrawn_reports(all_records, dependency_records, reporting_rights.links, t)
+    ordered = [all_records[i] for i in sorted(all_records) if i not in withdrawn]
+    voided_ids: frozenset[bytes] = frozenset()
     # Reports come last: a report has no effect if it was struck, or rests on an authority that was struck.
     for reporting in (False, True):
         for record in ordered:
-            if is_report(record) is not reporting or record.id in fallen:
+            if is_report(record) is not reporting or record.id in voided_ids:
                 continue
-            if record.id not in relied and len(effects.ids) == ADVERSE_PER_VOTE_MAX:
+            if record.id not in dependency_records and len(effects.ids) == ADVERSE_PER_VOTE_MAX:
                 # A record that the vote cannot name has no effect: anyone who judges again sees only named records.
                 continue
             if has_body_type(record, MisbehaviorProof):
-                hit = _apply_misbehavior_proof(record, relied, ask, effects)
+                had_effect = _apply_misbehavior_proof(record, dependency_records, vote_request, effects)
             elif has_body_type(record, RecognizedEpoch):
-                hit = _void_superseded_vouchers(record, vouchers, relied, effects, t)
+                had_effect = _void_superseded_vouchers(record, vouchers, dependency_records, effects, t)
             elif record.is_adverse():
-                subjects = reported if reporting else concerned
-                hit = _apply_to_subjects(record, subjects, everything, speakers, effects, t)
-                hit = _taint_affected_intents(record, under, everything, effects, t) or hit
+                subjects = reportable_ids if reporting else relevant_ids
+                had_effect = _apply_to_subjects(record, subjects, records_by_id, reporting_rights, effects, t)
+                had_effect = (
+                    _taint_affected_intents(record, input_authorities, records_by_id, effects, t)
+                    or had_effect
+                )
             elif has_body_type(record, Intent):
-                hit = _refuse_second_run(record, intent, relied, effects)
+                had_effect = _refuse_second_run(record, intent, dependency_records, effects)
             else:
-                hit = places.void_conflicting_records(record, effects)
-            if hit and record.id not in relied:
+                had_effect = conflicts.void_conflicting_records(record, effects)
+            if had_effect and record.id not in dependency_records:
                 effects.ids.append(record.id)
         if not reporting:
-            _void_records_under_voided_authorities(relied.values(), effects.struck)
-            fallen = frozenset(effects.struck)
+            _void_records_under_voided_authorities(dependency_records.values(), effects.voided)
+            voided_ids = frozenset(effects.voided)
     overflows = len(effects.ids) >= ADVERSE_PER_VOTE_MAX
     return AdverseEffects(
         tuple(sorted(effects.ids)),
-        effects.struck,
-        effects.against,
-        effects.added,
+        effects.voided,
+        effects.findings_by_id,
+        effects.replacements,
         overflows,
-        frozenset(effects.marked),
+        frozenset(effects.tainted),
     )
 
 
 def _find_withdrawn_reports(
-    whole: Mapping[bytes, AnyRecord],
-    relied: Mapping[bytes, AnyRecord],
+    all_records: Mapping[bytes, AnyRecord],
+    dependency_records: Mapping[bytes, AnyRecord],
     links: Mapping[bytes, AnyRecord],
     t: int | None,
 ) -> frozenset[bytes]:
@@ -245,25 +257,25 @@ def _find_withdrawn_reports(
     record that took it back.
     The organization, the signing key or a key above it may take a record back. A suspension counts until its end.
     """
-    about: dict[bytes, list[AnyRecord]] = {}
-    for record in whole.values():
-        if record.header.kind in TAKING_BACK:
+    revocations_by_subject: dict[bytes, list[AnyRecord]] = {}
+    for record in all_records.values():
+        if record.header.kind in REVOKING_KINDS:
             for subject in record.header.subject:
-                about.setdefault(subject, []).append(record)
-    if not about:
+                revocations_by_subject.setdefault(subject, []).append(record)
+    if not revocations_by_subject:
         return frozenset()
-    silent: set[bytes] = set()
-    for record_id, record in whole.items():
-        if record_id in relied or not is_report(record):
+    withdrawn: set[bytes] = set()
+    for record_id, record in all_records.items():
+        if record_id in dependency_records or not is_report(record):
             continue
-        way = trace_report_credentials(record, links)
+        authority_chain = trace_report_credentials(record, links)
         if any(
-            is_effective_revocation(taking, step, links, t)
-            for step in way
-            for taking in about.get(step.id, ())
+            is_effective_revocation(revocation, link, links, t)
+            for link in authority_chain
+            for revocation in revocations_by_subject.get(link.id, ())
         ):
-            silent.add(record_id)
-    return frozenset(silent)
+            withdrawn.add(record_id)
+    return frozenset(withdrawn)
 
 
 def _get_governance_sequence_key(record: AnyRecord) -> object | None:
@@ -275,12 +287,12 @@ class _ConflictIndex:
     """The relied records by number, by slot and by name of an owner policy. Each of them admits one valid record."""
 
     def __init__(self, relied: Iterable[AnyRecord]) -> None:
-        self._numbered: dict[object, list[AnyRecord]] = {}
+        self._by_unique_key: dict[object, list[AnyRecord]] = {}
         self._policies: dict[tuple[str, str], list[AnyRecord]] = {}
         for record in relied:
             for key in (_get_governance_sequence_key(record), get_version_slot(record)):
                 if key is not None:
-                    self._numbered.setdefault(key, []).append(record)
+                    self._by_unique_key.setdefault(key, []).append(record)
             if isinstance(record.body, OwnerPolicy):
                 self._policies.setdefault((record.member, record.header.name), []).append(record)
 
@@ -290,31 +302,31 @@ class _ConflictIndex:
         If two records have the same number or the same slot, both are struck. An owner policy with a higher number
         strikes the lower one and takes its place.
         """
-        hit = False
+        had_effect = False
         for key, code in (
             (_get_governance_sequence_key(record), "rivalled"),
             (get_version_slot(record), "slot_twice"),
         ):
             if key is None:
                 continue
-            for other in self._numbered.get(key, ()):
+            for other in self._by_unique_key.get(key, ()):
                 if other.id != record.id:
-                    effects.struck[other.id] = effects.struck[record.id] = code
-                    hit = True
+                    effects.voided[other.id] = effects.voided[record.id] = code
+                    had_effect = True
         if isinstance(record.body, OwnerPolicy):
             for other in self._policies.get((record.member, record.header.name), ()):
                 if other.header.number < record.header.number:
-                    effects.struck.setdefault(other.id, "superseded")
-                    effects.added[record.id] = record
-                    hit = True
-        return hit
+                    effects.voided.setdefault(other.id, "superseded")
+                    effects.replacements[record.id] = record
+                    had_effect = True
+        return had_effect
 
 
 def _apply_to_subjects(
     record: AnyRecord,
-    concerned: AbstractSet[bytes],
-    everything: Mapping[bytes, AnyRecord],
-    speakers: ReportingRights,
+    relevant_ids: AbstractSet[bytes],
+    records_by_id: Mapping[bytes, AnyRecord],
+    reporting_rights: ReportingRights,
     effects: _EffectCollector,
     t: int | None,
 ) -> bool:
@@ -325,41 +337,45 @@ def _apply_to_subjects(
     The subject's organization, its signing key and the keys above may revoke it, or suspend it until after t. Its
     member, a version's owners and policy's observers may report: persons and agents only within their credential.
     """
-    hit = False
+    had_effect = False
     for subject in record.header.subject:
-        target = everything.get(subject)
-        if subject not in concerned or target is None:
+        target = records_by_id.get(subject)
+        if subject not in relevant_ids or target is None:
             continue
-        if record.header.kind in TAKING_BACK:
+        if record.header.kind in REVOKING_KINDS:
             # A repeated revocation has no effect, so nobody can make a decision overflow by repeating it.
             code = "revoked" if record.header.kind == "revocation" else "suspended"
-            is_new = effects.struck.get(subject) not in (code, "revoked")
-            if is_new and is_effective_revocation(record, target, everything, t):
-                effects.struck[subject] = code
-                hit = True
-        elif record.header.outcome is not None and may_report(record, target, speakers):
+            is_new = effects.voided.get(subject) not in (code, "revoked")
+            if is_new and is_effective_revocation(record, target, records_by_id, t):
+                effects.voided[subject] = code
+                had_effect = True
+        elif record.header.outcome is not None and may_report(record, target, reporting_rights):
             # A repeated report on an observation and a repeated mark have no effect, for the same reason.
             if isinstance(target.body, Observation):
-                hit = hit or subject not in effects.struck
-                effects.struck.setdefault(subject, record.header.outcome)
+                had_effect = had_effect or subject not in effects.voided
+                effects.voided.setdefault(subject, record.header.outcome)
                 continue
             is_version = isinstance(target.body, MaterializationRecord)
-            if is_version and speakers.edition >= Edition.FOURTH and is_out_of_date_report(record.body):
-                earlier = effects.against.get(subject, ())
+            if (
+                is_version
+                and reporting_rights.edition >= Edition.FOURTH
+                and is_out_of_date_report(record.body)
+            ):
+                earlier = effects.findings_by_id.get(subject, ())
                 if all(finding.cause.code != OUT_OF_DATE for finding in earlier):
                     finding = refuse("out_of_date", member=record.member, **build_version_parameters(target))
-                    effects.against[subject], hit = (*earlier, finding), True
+                    effects.findings_by_id[subject], had_effect = (*earlier, finding), True
                 continue
             if is_taint_report(record, target):
-                hit = hit or subject not in effects.marked
-                effects.marked.add(subject)
+                had_effect = had_effect or subject not in effects.tainted
+                effects.tainted.add(subject)
                 continue
-            about = build_version_parameters(target) | _get_failed_check_parameter(record)
+            parameters = build_version_parameters(target) | _get_failed_check_parameter(record)
             code = f"{record.header.kind}_{record.header.outcome}"
-            finding = refuse(code, member=record.member, **about)
-            effects.against[subject] = (*effects.against.get(subject, ()), finding)
-            hit = True
-    return hit
+            finding = refuse(code, member=record.member, **parameters)
+            effects.findings_by_id[subject] = (*effects.findings_by_id.get(subject, ()), finding)
+            had_effect = True
+    return had_effect
 
 
 def _get_failed_check_parameter(report: AnyRecord) -> dict[str, Parameter]:
@@ -374,14 +390,14 @@ def _get_failed_check_parameter(report: AnyRecord) -> dict[str, Parameter]:
 
 def is_taint_report(report: AnyRecord, target: AnyRecord) -> bool:
     """Whether a report only marks an actuation, because an input of the actuation was found wrong later."""
-    says = isinstance(report.body, Observation) and report.body.claim == ANCESTOR_FAILED
-    return says and isinstance(target.body, MaterializationRecord)
+    is_ancestor_failure = isinstance(report.body, Observation) and report.body.claim == ANCESTOR_FAILED
+    return is_ancestor_failure and isinstance(target.body, MaterializationRecord)
 
 
 def _taint_affected_intents(
     record: AnyRecord,
-    under: Mapping[bytes, Mapping[bytes, AnyRecord]],
-    everything: Mapping[bytes, AnyRecord],
+    input_authorities: Mapping[bytes, Mapping[bytes, AnyRecord]],
+    records_by_id: Mapping[bytes, AnyRecord],
     effects: _EffectCollector,
     t: int | None,
 ) -> bool:
@@ -390,23 +406,23 @@ def _taint_affected_intents(
     A revocation counts, or a suspension that runs at t, by the authority's organization, signer, or a key above that.
     """
     subjects = frozenset(record.header.subject)
-    hit = {
+    newly_tainted = {
         intent
-        for intent, authorities in under.items()
-        if intent not in effects.marked
+        for intent, authorities in input_authorities.items()
+        if intent not in effects.tainted
         and any(
-            is_effective_revocation(record, authorities[i], everything, t)
+            is_effective_revocation(record, authorities[i], records_by_id, t)
             for i in subjects & authorities.keys()
         )
     }
-    effects.marked |= hit
-    return bool(hit)
+    effects.tainted |= newly_tainted
+    return bool(newly_tainted)
 
 
 def _apply_misbehavior_proof(
     proof: VerifiedRecord[MisbehaviorProof],
-    relied: Mapping[bytes, AnyRecord],
-    ask: VerifiedRecord[VoteRequest] | None,
+    dependency_records: Mapping[bytes, AnyRecord],
+    vote_request: VerifiedRecord[VoteRequest] | None,
     effects: _EffectCollector,
 ) -> bool:
     """Apply a proof of misbehaviour to the records that it shows. Returns whether the proof had an effect.
@@ -417,29 +433,29 @@ def _apply_misbehavior_proof(
     Two contradicting votes have no effect here: certificates that carry them stay valid. The two votes count against
     the member that cast them, and are looked at before the work begins (docs/spec/decision.md section 7).
     """
-    hit = False
+    had_effect = False
     for subject in proof.header.subject:
-        target = relied.get(subject)
+        target = dependency_records.get(subject)
         if (
             proof.body.rule == "two_actuations"
             and target is not None
             and get_version_slot(target) is not None
         ):
-            hit = hit or effects.struck.get(subject) != "slot_twice"
-            effects.struck[subject] = "slot_twice"
-        elif proof.body.rule == "two_asks" and ask is not None and subject == ask.id:
-            finding = refuse("asked_twice", member=ask.member)
-            earlier = effects.against.get(ask.body.intent, ())
+            had_effect = had_effect or effects.voided.get(subject) != "slot_twice"
+            effects.voided[subject] = "slot_twice"
+        elif proof.body.rule == "two_asks" and vote_request is not None and subject == vote_request.id:
+            finding = refuse("asked_twice", member=vote_request.member)
+            earlier = effects.findings_by_id.get(vote_request.body.intent, ())
             if finding not in earlier:
-                effects.against[ask.body.intent] = (*earlier, finding)
-                hit = True
-    return hit
+                effects.findings_by_id[vote_request.body.intent] = (*earlier, finding)
+                had_effect = True
+    return had_effect
 
 
 def _void_superseded_vouchers(
     later: VerifiedRecord[RecognizedEpoch],
     vouchers: Iterable[VerifiedRecord[Voucher]],
-    relied: Mapping[bytes, AnyRecord],
+    dependency_records: Mapping[bytes, AnyRecord],
     effects: _EffectCollector,
     t: int | None,
 ) -> bool:
@@ -447,21 +463,21 @@ def _void_superseded_vouchers(
 
     Only the verified, direct successor of a voucher's epoch counts. It must have begun at t, unless t is None.
     """
-    ended = [
+    superseded = [
         voucher.id
         for voucher in vouchers
-        if voucher.id not in effects.struck
+        if voucher.id not in effects.voided
         and voucher.body.statement.epoch in later.header.subject
-        and is_voucher_superseded(voucher.body, later.body, relied.get, t)
+        and is_voucher_superseded(voucher.body, later.body, dependency_records.get, t)
     ]
-    effects.struck.update(dict.fromkeys(ended, "superseded"))
-    return bool(ended)
+    effects.voided.update(dict.fromkeys(superseded, "superseded"))
+    return bool(superseded)
 
 
 def _refuse_second_run(
     record: VerifiedRecord[Intent],
     intent: AnyRecord,
-    relied: Mapping[bytes, AnyRecord],
+    dependency_records: Mapping[bytes, AnyRecord],
     effects: _EffectCollector,
 ) -> bool:
     """Refuse an intent if another run used its launch ticket, which is for one run.
@@ -469,26 +485,28 @@ def _refuse_second_run(
     Returns whether a finding was added. One finding per intent is enough.
     This applies only if the ticket names no run, and both intents are of one member.
     """
-    ticket = relied.get(get_ticket_id(intent) or b"")
-    earlier = effects.against.get(intent.id, ())
+    ticket = dependency_records.get(get_ticket_id(intent) or b"")
+    earlier = effects.findings_by_id.get(intent.id, ())
     if ticket is None or not is_second_run(intent, record, ticket):
         return False
     if any(finding.cause.code == "ticket_used" for finding in earlier):
         return False
     finding = refuse("ticket_used", ticket=shorten_record_id(ticket.id), run=record.body.run.run)
-    effects.against[intent.id] = (*earlier, finding)
+    effects.findings_by_id[intent.id] = (*earlier, finding)
     return True
 
 
-def _void_records_under_voided_authorities(relied: Iterable[AnyRecord], struck: dict[bytes, str]) -> None:
+def _void_records_under_voided_authorities(
+    dependency_records: Iterable[AnyRecord], voided: dict[bytes, str]
+) -> None:
     """Strike every record whose authority is struck, down the whole chain of authorities."""
-    records = [r for r in relied if r.authority is not None and r.header.kind in _LAPSING]
+    records = [r for r in dependency_records if r.authority is not None and r.header.kind in _LAPSING_KINDS]
     for _ in range(CHAIN_MAX + 1):
-        fallen = [r for r in records if r.id not in struck and r.authority in struck]
-        if not fallen:
+        newly_voided = [r for r in records if r.id not in voided and r.authority in voided]
+        if not newly_voided:
             return
-        for record in fallen:
-            struck[record.id] = struck[record.authority or b""]
+        for record in newly_voided:
+            voided[record.id] = voided[record.authority or b""]
 
 
 def get_allowed_revokers(target: AnyRecord, links: Mapping[bytes, AnyRecord]) -> frozenset[tuple[str, bytes]]:
@@ -500,17 +518,17 @@ def get_allowed_revokers(target: AnyRecord, links: Mapping[bytes, AnyRecord]) ->
         links: records by id, among them the target's chain.
     """
     # A member must be able to withdraw a voucher or an offer after its node has got a new key.
-    keys = {ORGANIZATION, NODES if isinstance(target.body, Voucher | Offer) else target.header.key}
-    above = target.authority
-    while above is not None and (link := links.get(above)) is not None:
+    keys = {ORGANIZATION_KEYS, NODE_KEYS if isinstance(target.body, Voucher | Offer) else target.header.key}
+    authority_id = target.authority
+    while authority_id is not None and (link := links.get(authority_id)) is not None:
         if isinstance(link.body, Credential):
             keys.add(compute_key_id(link.body.key))
-        above = link.authority
+        authority_id = link.authority
     return frozenset((target.member, key) for key in keys)
 
 
 def is_effective_revocation(
-    record: AnyRecord, target: AnyRecord, everything: Mapping[bytes, AnyRecord], t: int | None
+    record: AnyRecord, target: AnyRecord, records_by_id: Mapping[bytes, AnyRecord], t: int | None
 ) -> bool:
     """Whether a record revokes another record that it names, or suspends it at t, and is entitled to it.
 
@@ -521,10 +539,10 @@ def is_effective_revocation(
         everything: records by id, among them the target's chain.
         t: the time to judge at. If it is None, every suspension counts, whenever it ends.
     """
-    if record.header.kind not in TAKING_BACK or target.header.kind not in _REVOCABLE:
+    if record.header.kind not in REVOKING_KINDS or target.header.kind not in _REVOCABLE_KINDS:
         return False
     if isinstance(record.body, Suspension) and t is not None and t >= record.body.until:
         return False
     if target.id not in record.header.subject or record.member != target.member:
         return False
-    return not get_allowed_revokers(target, everything).isdisjoint(get_signer_keys(record))
+    return not get_allowed_revokers(target, records_by_id).isdisjoint(get_signer_keys(record))

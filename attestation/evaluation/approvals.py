@@ -36,7 +36,7 @@ OWN_INTENT: Final = "own_intent"
 def evaluate_approvals(
     intent: VerifiedRecord[Intent],
     requester: CredentialChain,
-    relied: DependencyRecords,
+    dependency_records: DependencyRecords,
     epoch: EpochState,
     taxonomy: Taxonomy,
     t: int,
@@ -48,10 +48,10 @@ def evaluate_approvals(
     """
     classes: set[str] = set()
     notes: dict[str, Finding] = {}
-    for record in filter_by_body_type(Observation, map(relied.get, sorted(relied))):
+    for record in filter_by_body_type(Observation, map(dependency_records.get, sorted(dependency_records))):
         if record.body.claim != "approval":
             continue
-        chain = _validate_approval(record, intent, requester, relied, epoch, taxonomy, t)
+        chain = _validate_approval(record, intent, requester, dependency_records, epoch, taxonomy, t)
         if isinstance(chain, CredentialChain):
             classes.update(chain.classes)
         else:
@@ -65,7 +65,7 @@ def _validate_approval(
     record: VerifiedRecord[Observation],
     intent: VerifiedRecord[Intent],
     requester: CredentialChain,
-    relied: DependencyRecords,
+    dependency_records: DependencyRecords,
     epoch: EpochState,
     taxonomy: Taxonomy,
     t: int,
@@ -80,7 +80,7 @@ def _validate_approval(
     credential = get_approval_credential(record, intent, t)
     if isinstance(credential, str):
         return credential
-    chain = verify_approver_chain(credential, intent, requester, relied, epoch, taxonomy, t)
+    chain = verify_approver_chain(credential, intent, requester, dependency_records, epoch, taxonomy, t)
     return chain.cause.code if isinstance(chain, Finding) else chain
 
 
@@ -103,17 +103,17 @@ def verify_approver_chain(
     credential: bytes,
     intent: VerifiedRecord[Intent],
     requester: CredentialChain,
-    relied: DependencyRecords,
+    dependency_records: DependencyRecords,
     epoch: EpochState,
     taxonomy: Taxonomy,
     t: int,
 ) -> CredentialChain | Finding | str:
     """The chain under which a credential's holder may approve an intent at t, or why an approval would not count.
 
-    A finding comes from `read_chain`, or says that a bound of the credential would be exceeded. A text is `OWN_INTENT`.
+    A finding comes from `verify_credential_chain`, or says that a bound of the credential would be exceeded. A text is `OWN_INTENT`.
     That text means that the two chains share a subject or a key, also among their delegators.
     """
-    chain = verify_credential_chain(credential, relied, epoch, taxonomy, t)
+    chain = verify_credential_chain(credential, dependency_records, epoch, taxonomy, t)
     if isinstance(chain, Finding):
         return chain
     if chain.overlaps(requester):

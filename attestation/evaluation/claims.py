@@ -57,13 +57,13 @@ FindRecord: TypeAlias = Callable[[bytes], ReadableRecord | None]
 
 
 def list_columns_in_extent(extent: Extent, columns: Sequence[str]) -> list[str]:
-    kept = convert_ranges_to_indices(extent.columns)
-    return [name for index, name in enumerate(columns) if index in kept]
+    allowed = convert_ranges_to_indices(extent.columns)
+    return [name for index, name in enumerate(columns) if index in allowed]
 
 
 def list_columns_outside_extent(extent: Extent, columns: Sequence[str]) -> list[str]:
-    kept = convert_ranges_to_indices(extent.columns)
-    return [name for index, name in enumerate(columns) if index not in kept]
+    allowed = convert_ranges_to_indices(extent.columns)
+    return [name for index, name in enumerate(columns) if index not in allowed]
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,23 +82,27 @@ class PermittedGroup:
 
     def get_withheld_keys(self) -> frozenset[bytes]:
         """The keys of the columns that the claim withholds by their class. Empty if the output declares its columns."""
-        classed = () if self.group.columns else self.claim.state.column_classes
-        return get_withheld_keys(classed, self.claim.obligations)
+        classified = () if self.group.columns else self.claim.state.column_classes
+        return get_withheld_keys(classified, self.claim.obligations)
 
     def find_withholding_classes(self, column: str) -> set[str]:
         """The classes for which the claim withholds a column, also under a name that a join gave it."""
-        keys, exempting = compute_matching_keys(column), compute_exemption_key(self.group.asset, column)
+        keys, exemption_key = compute_matching_keys(column), compute_exemption_key(self.group.asset, column)
         withheld = (
             (entry, get_withheld_keys([entry], self.claim.obligations))
             for entry in self.claim.state.column_classes
         )
-        return {entry.column_class for entry, gone in withheld if keys & gone and exempting not in gone}
+        return {
+            entry.column_class
+            for entry, withheld_keys in withheld
+            if keys & withheld_keys and exemption_key not in withheld_keys
+        }
 
     def find_disallowed_columns(self, columns: Iterable[str]) -> list[str]:
         """Those of some columns that the claim does not allow, ascending."""
         if self.group.listed:
-            kept = set(map(fold_case, self.list_allowed_columns()))
-            return sorted({name for name in columns if fold_case(name) not in kept})
+            allowed = set(map(fold_case, self.list_allowed_columns()))
+            return sorted({name for name in columns if fold_case(name) not in allowed})
         if self.group.columns:
             return sorted(set(columns).difference(self.list_allowed_columns()))
         withheld = self.get_withheld_keys()
@@ -116,9 +120,9 @@ class PermittedGroup:
         if self.group.listed:
             # A table with a kept personal column gets no record, so nothing took such a column out.
             personal = (entry for entry in self.claim.state.column_classes if entry.column_class == PERSONAL)
-            stopping = {key for entry in personal for key in entry.to_key_set()}
+            personal_keys = {key for entry in personal for key in entry.to_key_set()}
             outside = list_columns_outside_extent(self.claim.extent, self.group.columns)
-            return [name for name in outside if compute_column_key(name) not in stopping]
+            return [name for name in outside if compute_column_key(name) not in personal_keys]
         if not self.get_withheld_keys():
             return list_columns_outside_extent(self.claim.extent, self.group.columns)
         bodies = (record.body for record in map(find, self.get_input_ids()) if record is not None)
@@ -188,14 +192,14 @@ def match_permitted_partition(
     return None
 
 
-def find_permitted_partition(made: MaterializationRecord, find: FindRecord) -> PermittedPartition | None:
+def find_permitted_partition(version: MaterializationRecord, find: FindRecord) -> PermittedPartition | None:
     """How a version was permitted; None if its intent or its permit is not held, or does not allow it."""
-    intent, permit = find(made.intent), find(made.permit)
+    intent, permit = find(version.intent), find(version.permit)
     if intent is None or not isinstance(intent.body, Intent):
         return None
     if permit is None or not isinstance(permit.body, Permit):
         return None
-    return match_permitted_partition(made, intent.body, permit.body)
+    return match_permitted_partition(version, intent.body, permit.body)
 
 
 def get_outcomes_by_member(index: int, votes: Iterable[ReadableRecord | None]) -> dict[str, Outcome]:

@@ -34,7 +34,7 @@ from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.serialization.verified import AnyRecord, has_body_type
 
-LACKS_NAMED_MAX: Final = 4
+UNVOUCHED_INPUTS_REPORTED_MAX: Final = 4
 """Inputs without a voucher that the judgement of one class names. A vote has some 450 bytes for each class."""
 
 
@@ -46,7 +46,7 @@ class CrossingSource:
     state: GovernanceState
     marked: bool
     is_named: bool = False
-    needs: VoucherKey | None = None
+    voucher_key: VoucherKey | None = None
     """The voucher that would count for it."""
 
 
@@ -54,33 +54,33 @@ class ValidVouchers:
     """The vouchers that count in one judgement."""
 
     def __init__(self, case: EvaluationContext, relied: Mapping[bytes, AnyRecord]) -> None:
-        self._case, t = case, case.ask.body.t
+        self._context, t = case, case.vote_request.body.t
         self.recognitions = case.governance.get_active_recognitions(t)
-        self.held = (
+        self.covered_keys = (
             index_valid_vouchers(relied, case.governance, t).keys()
             if self.recognitions
             else frozenset[VoucherKey]()
         )
-        self._behind: dict[tuple[bytes, str], set[VoucherKey]] = {}
+        self._upstream_keys: dict[tuple[bytes, str], set[VoucherKey]] = {}
 
     def has_voucher(self, key: VoucherKey) -> bool:
-        return key in self.held or key[2] in self._case.foreseen
+        return key in self.covered_keys or key[2] in self._context.expected_voucher_entries
 
     def find_unvouched_inputs(self, group: PartitionGroup, sources: Sequence[SourceVersion]) -> list[Finding]:
         """The reasons why `input_vouched` is false for a class; empty if it is true."""
-        lacks = {
-            source.asset: lack
+        problems = {
+            source.asset: problem
             for source in sources
-            if (lack := self._find_voucher_problem(source)) is not None
+            if (problem := self._find_voucher_problem(source)) is not None
         }
         if not sources:
             return [defer("input_not_vouched", input=group.asset)]
-        return [lacks[name] for name in sorted(lacks)[:LACKS_NAMED_MAX]]
+        return [problems[name] for name in sorted(problems)[:UNVOUCHED_INPUTS_REPORTED_MAX]]
 
     def _find_voucher_problem(self, source: SourceVersion) -> Finding | None:
         keys: Iterable[VoucherKey] = ()
-        if isinstance(source, CrossingSource) and source.needs is not None:
-            keys = (source.needs,)
+        if isinstance(source, CrossingSource) and source.voucher_key is not None:
+            keys = (source.voucher_key,)
         elif isinstance(source, CrossingSource) or not source.state.vouched:
             return defer("input_not_vouched", input=source.asset)
         elif isinstance(source, VerifiedInput):
@@ -94,32 +94,37 @@ class ValidVouchers:
         return None
 
     def _get_upstream_keys(self, version: MaterializationRecord) -> set[VoucherKey]:
-        which, intent = (version.intent, version.asset), self._case.relied.get(version.intent)
-        if which not in self._behind and has_body_type(intent, Intent):
-            self._behind[which] = collect_voucher_keys(
+        cache_key, intent = (
+            (version.intent, version.asset),
+            self._context.dependency_records.get(version.intent),
+        )
+        if cache_key not in self._upstream_keys and has_body_type(intent, Intent):
+            self._upstream_keys[cache_key] = collect_voucher_keys(
                 intent, list_groups_with_ancestors(intent.body, version.asset)
             )
-        return self._behind.get(which, set())
+        return self._upstream_keys.get(cache_key, set())
 
 
 def build_crossing_sources(
-    case: EvaluationContext, group: PartitionGroup, vouchers: ValidVouchers
+    context: EvaluationContext, group: PartitionGroup, vouchers: ValidVouchers
 ) -> list[CrossingSource]:
     """The crossings of a class as rules see them: with the writer as an owner, and the data class of their name.
 
     A recognised coalition's voucher, held or foreseen by a dry run, gives its weight and at most the recognised tier.
     Otherwise both are 0, except in a coalition of one. Only a named crossing gains the writer as an owner.
     """
-    governance, sources = case.governance, list[CrossingSource]()
+    governance, sources = context.governance, list[CrossingSource]()
     for crossing in group.crossings:
         rules = governance.list_asset_rules(crossing.asset) if crossing.asset else []
-        named = {rule.data_class for rule in rules}
+        policy_classes = {rule.data_class for rule in rules}
         state = msgspec.structs.replace(
             crossing.state,
-            owners=tuple(sorted({*crossing.state.owners, *([case.intent.member] if crossing.asset else [])})),
-            data_classes=tuple(sorted({*crossing.state.data_classes, *named})),
+            owners=tuple(
+                sorted({*crossing.state.owners, *([context.intent.member] if crossing.asset else [])})
+            ),
+            data_classes=tuple(sorted({*crossing.state.data_classes, *policy_classes})),
         )
-        key, vouched = compute_voucher_key(case.intent, group, crossing), crossing.vouched
+        key, vouched = compute_voucher_key(context.intent, group, crossing), crossing.vouched
         has_voucher = key is not None and vouchers.has_voucher(key)
         if has_voucher and vouched is not None and vouched.coalition in vouchers.recognitions:
             tier = min(vouched.state.tier, vouchers.recognitions[vouched.coalition].tier)
@@ -134,30 +139,34 @@ def build_crossing_sources(
     return sources
 
 
-def build_declared_crossing_sources(case: EvaluationContext, group: PartitionGroup) -> list[CrossingSource]:
+def build_declared_crossing_sources(
+    context: EvaluationContext, group: PartitionGroup
+) -> list[CrossingSource]:
     """The crossings of a class with the tier that their writer states, and the owners that can allow a lower one."""
     sources: list[CrossingSource] = []
     for crossing in group.crossings:
-        owners = filter_to_member_owners(case.governance, crossing.state.owners)
+        owners = filter_to_member_owners(context.governance, crossing.state.owners)
         state = msgspec.structs.replace(crossing.state, owners=owners)
         sources.append(CrossingSource(_format_crossing_name(crossing), state, crossing.marked))
     return sources
 
 
-def check_crossings(case: EvaluationContext, group: PartitionGroup) -> Iterator[Finding]:
+def check_crossings(context: EvaluationContext, group: PartitionGroup) -> Iterator[Finding]:
     """Refuse a crossing under the name of another member's asset, or with less than a recognised coalition states."""
-    recognitions = case.governance.get_active_recognitions(case.ask.body.t) if group.crossings else {}
-    epoch = case.governance.epoch
+    recognitions = (
+        context.governance.get_active_recognitions(context.vote_request.body.t) if group.crossings else {}
+    )
+    epoch = context.governance.epoch
     for crossing in group.crossings:
-        if (stated := crossing.vouched) is not None and (recognition := recognitions.get(stated.coalition)):
-            if names := list_untranslated_classes(stated.state, recognition):
+        if (vouched := crossing.vouched) is not None and (recognition := recognitions.get(vouched.coalition)):
+            if names := list_untranslated_classes(vouched.state, recognition):
                 yield refuse("class_untranslated", coalition=recognition.name, name=", ".join(names)[:255])
             elif not is_at_least_as_restrictive(
-                crossing.state, translate_state(stated.state, recognition, epoch.members)
+                crossing.state, translate_state(vouched.state, recognition, epoch.members)
             ):
                 yield refuse("crossing_altered", coalition=recognition.name)
-        if crossing.asset is not None and epoch.find_asset_writer(crossing.asset) != case.intent.member:
-            yield refuse("not_the_writer", asset=crossing.asset, member=case.intent.member)
+        if crossing.asset is not None and epoch.find_asset_writer(crossing.asset) != context.intent.member:
+            yield refuse("not_the_writer", asset=crossing.asset, member=context.intent.member)
 
 
 def filter_to_member_owners(governance: Governance, owners: tuple[str, ...]) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""Defines the input and result of `judge`: an ask with its records (`Case`), the policies in force, and `Judgement`.
+"""Defines the input and result of `judge`: an ask with its records (`EvaluationContext`), the policies in force, and `Evaluation`.
 
 A case is complete, and the judgement uses nothing else. Two peers that hold the same case reach the same judgement to
 the byte (law 3).
@@ -86,43 +86,47 @@ class Governance:
     epoch: EpochState
     epochs: Mapping[bytes, EpochState]
     taxonomy: Taxonomy
-    bundles: tuple[CompiledPolicy, ...]
+    policies: tuple[CompiledPolicy, ...]
     engine: bytes
     edition: Edition
 
     @property
     def observers(self) -> frozenset[str]:
-        return frozenset(member for bundle in self.bundles for member in bundle.policy.observers)
+        return frozenset(member for compiled in self.policies for member in compiled.policy.observers)
 
     @property
     def rule_explanations(self) -> dict[str, str]:
         """The sentences for people that the policies give their rules, by the id of the rule."""
-        return {rule: text for bundle in self.bundles for rule, text in bundle.policy.sentences.items()}
+        return {rule: text for compiled in self.policies for rule, text in compiled.policy.sentences.items()}
 
     def list_asset_rules(self, asset: str) -> list[AssetRule]:
-        rules = (bundle.find_asset_rule(asset) for bundle in self.bundles)
+        rules = (compiled.find_asset_rule(asset) for compiled in self.policies)
         return [rule for rule in rules if rule is not None]
 
     def list_exports(self, asset: str) -> list[Export]:
-        exports = (bundle.find_export(asset) for bundle in self.bundles)
+        exports = (compiled.find_export(asset) for compiled in self.policies)
         return [export for export in exports if export is not None]
 
     def get_export_allowlist(self, asset: str) -> tuple[str, ...] | None:
         """The columns that all lists of an export have; None if no policy has a list for the asset."""
-        lists = [get_export_settings(export) for export in self.list_exports(asset) if not export.any_column]
-        if not lists:
+        allowlists = [
+            get_export_settings(export) for export in self.list_exports(asset) if not export.any_column
+        ]
+        if not allowlists:
             return None
         return tuple(
-            name for name in lists[0].export.columns if all(lines.is_allowlisted(name) for lines in lists)
+            name
+            for name in allowlists[0].export.columns
+            if all(allowlist.is_allowlisted(name) for allowlist in allowlists)
         )
 
     def is_governed(self, asset: str) -> bool:
         """Whether a policy in force has a rule for an asset."""
-        return any(bundle.find_asset_rule(asset) is not None for bundle in self.bundles)
+        return any(compiled.find_asset_rule(asset) is not None for compiled in self.policies)
 
     def get_active_recognitions(self, t: int) -> dict[bytes, Recognition]:
         """The coalitions that are recognised at t, by id. If several entries name one, the first counts."""
-        policies = (bundle.policy for bundle in self.bundles if self.edition >= Edition.FOURTH)
+        policies = (compiled.policy for compiled in self.policies if self.edition >= Edition.FOURTH)
         first: dict[bytes, Recognition] = {}
         for recognition in (entry for policy in policies for entry in policy.recognises):
             first.setdefault(recognition.coalition, recognition)
@@ -171,13 +175,13 @@ class EvaluationContext:
 
     governance: Governance
     intent: VerifiedRecord[Intent]
-    ask: VerifiedRecord[VoteRequest]
-    relied: Mapping[bytes, AnyRecord]
+    vote_request: VerifiedRecord[VoteRequest]
+    dependency_records: Mapping[bytes, AnyRecord]
     candidates: tuple[AnyRecord, ...] = ()
     known: Mapping[bytes, AnyRecord] = field(default_factory=dict[bytes, AnyRecord])
     links: Mapping[bytes, AnyRecord] = field(default_factory=dict[bytes, AnyRecord])
-    granted: AssumedNeeds = AssumedNeeds()
-    foreseen: frozenset[bytes] = frozenset()
+    assumed_needs: AssumedNeeds = AssumedNeeds()
+    expected_voucher_entries: frozenset[bytes] = frozenset()
 
     def build_reporting_rights(self) -> ReportingRights:
         governance = self.governance
@@ -225,7 +229,7 @@ class Evaluation:
 
     classes: tuple[GroupEvaluation, ...]
     adverse: tuple[bytes, ...]
-    working: EvaluationTrace
+    trace: EvaluationTrace
     expires: int
 
 

@@ -30,7 +30,7 @@ from comity.attestation.authority.findings import (
     refuse,
     shorten_record_id,
 )
-from comity.attestation.evaluation.adverse import NOTHING, AdverseEffects, evaluate_adverse_records
+from comity.attestation.evaluation.adverse import NO_ADVERSE_EFFECTS, AdverseEffects, evaluate_adverse_records
 from comity.attestation.evaluation.approvals import evaluate_approvals
 from comity.attestation.evaluation.crossing import (
     ValidVouchers,
@@ -104,11 +104,11 @@ from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS
 from comity.protocol.decision_inputs.vouchers import VOUCHER, Voucher
 from comity.protocol.limits import (
     ADVERSE_PER_VOTE_MAX,
-    ASK_AGE_S_MAX,
-    ASK_AHEAD_S,
     LEASE_S,
     OWNERS_MAX,
-    TERMS_MAX,
+    STATE_ENTRIES_MAX,
+    VOTE_REQUEST_AGE_S_MAX,
+    VOTE_REQUEST_AHEAD_S,
 )
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
@@ -127,129 +127,143 @@ class _InputCheckResult:
 class _RequestFacts:
     """The facts that apply to every class of a case."""
 
-    case: EvaluationContext
+    context: EvaluationContext
     adverse: AdverseEffects
-    relied: Mapping[bytes, AnyRecord]
+    dependency_records: Mapping[bytes, AnyRecord]
     certificates: PermitCheckCache
     findings: tuple[Finding, ...]
     chain: CredentialChain | None
     ticketed: bool
     appraisal: EvidenceResult
     approvals: frozenset[str]
-    notes: tuple[Finding, ...]
+    approval_findings: tuple[Finding, ...]
     policies: Mapping[str, VerifiedRecord[OwnerPolicy]]
     statements: Mapping[bytes | None, list[SignedStatement]]
     """The statements about code, by the digests of code for which they may count."""
     vouchers: ValidVouchers
-    inputs_read: dict[bytes, _InputCheckResult] = field(default_factory=dict[bytes, "_InputCheckResult"])
+    checked_inputs: dict[bytes, _InputCheckResult] = field(default_factory=dict[bytes, "_InputCheckResult"])
 
 
-def evaluate_vote_request(case: EvaluationContext) -> Evaluation | EvaluationFault:
+def evaluate_vote_request(context: EvaluationContext) -> Evaluation | EvaluationFault:
     """Judge an ask: execute, restrict, defer or refuse each class (group of like outputs) of its intent.
 
     If adverse records such as revocations count, the ask is judged without and with them, and only what both
     judgements allow is allowed. A class is refused if its output could not record all its obligations.
     Returns the content of the vote, or a fault if a policy cannot be evaluated. The voter then abstains.
     """
-    alone = _evaluate_all_groups(case, NOTHING)
-    if isinstance(alone, EvaluationFault):
-        return alone
-    adverse, classes = _compute_adverse_effects(case), alone
+    baseline = _evaluate_all_groups(context, NO_ADVERSE_EFFECTS)
+    if isinstance(baseline, EvaluationFault):
+        return baseline
+    adverse, group_traces = _compute_adverse_effects(context), baseline
     if adverse.has_effect():
-        against = _evaluate_all_groups(case, adverse)
-        if isinstance(against, EvaluationFault):
-            return against
-        groups = case.intent.body.classes
-        classes = tuple(
+        adverse_result = _evaluate_all_groups(context, adverse)
+        if isinstance(adverse_result, EvaluationFault):
+            return adverse_result
+        groups = context.intent.body.classes
+        group_traces = tuple(
             _intersect_evaluations(without_adverse, with_adverse, group)
-            for without_adverse, with_adverse, group in zip(alone, against, groups, strict=True)
+            for without_adverse, with_adverse, group in zip(baseline, adverse_result, groups, strict=True)
         )
-    classes = tuple(_compact_outcome(_refuse_if_too_many_obligations(working)) for working in classes)
-    working = EvaluationTrace(classes=classes, adverse=adverse.ids)
-    judgements = tuple(class_working.judgement for class_working in classes)
-    return Evaluation(judgements, adverse.ids, working, _compute_vote_expiry(case, adverse))
+    group_traces = tuple(_compact_outcome(_refuse_if_too_many_obligations(trace)) for trace in group_traces)
+    trace = EvaluationTrace(classes=group_traces, adverse=adverse.ids)
+    evaluations = tuple(group_trace.judgement for group_trace in group_traces)
+    return Evaluation(evaluations, adverse.ids, trace, _compute_vote_expiry(context, adverse))
 
 
-def list_valid_code_statements(case: EvaluationContext) -> list[ValidCodeStatements]:
+def list_valid_code_statements(context: EvaluationContext) -> list[ValidCodeStatements]:
     """For each class: the statements about its code that `judge` counts. No rule is evaluated."""
-    adverse = _compute_adverse_effects(case)
-    facts = _build_request_facts(case, adverse if adverse.has_effect() else NOTHING)
-    return [_select_valid_statements(facts, group) for group in case.intent.body.classes]
+    adverse = _compute_adverse_effects(context)
+    facts = _build_request_facts(context, adverse if adverse.has_effect() else NO_ADVERSE_EFFECTS)
+    return [_select_valid_statements(facts, group) for group in context.intent.body.classes]
 
 
-def _compute_adverse_effects(case: EvaluationContext) -> AdverseEffects:
+def _compute_adverse_effects(context: EvaluationContext) -> AdverseEffects:
     return evaluate_adverse_records(
-        case.candidates, case.intent, case.ask, case.relied, case.known, case.build_reporting_rights()
+        context.candidates,
+        context.intent,
+        context.vote_request,
+        context.dependency_records,
+        context.known,
+        context.build_reporting_rights(),
     )
 
 
 def _select_valid_statements(facts: _RequestFacts, group: PartitionGroup) -> ValidCodeStatements:
     if facts.chain is None:
-        return ValidCodeStatements(facts.case.intent.member)
+        return ValidCodeStatements(facts.context.intent.member)
     return select_code_statements(
-        facts.statements.get(group.source, ()), facts.case.intent, group, facts.chain
+        facts.statements.get(group.source, ()), facts.context.intent, group, facts.chain
     )
 
 
-def _compute_vote_expiry(case: EvaluationContext, adverse: AdverseEffects) -> int:
+def _compute_vote_expiry(context: EvaluationContext, adverse: AdverseEffects) -> int:
     """A vote ends after `LEASE_S`, or when the intent, its key or a supporting record ends. Past ends are ignored."""
-    t = case.ask.body.t
-    records = (*case.relied.values(), *adverse.added.values())
-    ends = [t + LEASE_S, case.intent.body.expires, case.intent.valid_until]
+    t = context.vote_request.body.t
+    records = (*context.dependency_records.values(), *adverse.replacements.values())
+    expiry_times = [t + LEASE_S, context.intent.body.expires, context.intent.valid_until]
     for body in (record.body for record in records):
         if isinstance(body, Credential | LaunchTicket | Observation | ReferenceValues | Transition | Voucher):
-            ends.append(body.not_after)
+            expiry_times.append(body.not_after)
         elif isinstance(body, OwnerPolicy):
-            ends.extend(consent.until for consent in body.consents)
-    return min(end for end in ends if end > t)
+            expiry_times.extend(consent.until for consent in body.consents)
+    return min(expiry for expiry in expiry_times if expiry > t)
 
 
-def _intersect_evaluations(alone: GroupTrace, against: GroupTrace, group: PartitionGroup) -> GroupTrace:
+def _intersect_evaluations(
+    without_adverse: GroupTrace, with_adverse: GroupTrace, group: PartitionGroup
+) -> GroupTrace:
     """Allow only what is allowed both without adverse records (`alone`) and with them. State and weight ignore them.
 
     The owners to be heard are those of both judgements: an owner that withdrew a standing consent is heard again.
     """
     full = build_full_extent(len(group.items), len(group.columns))
-    live = tuple(sorted({*alone.judgement.live, *against.judgement.live}))
-    outcome = combine_outcomes(alone.judgement.outcome, against.judgement.outcome, full)
-    judgement = msgspec.structs.replace(alone.judgement, outcome=outcome, live=live[:OWNERS_MAX])
-    return msgspec.structs.replace(against, judgement=judgement)
+    live = tuple(sorted({*without_adverse.judgement.live, *with_adverse.judgement.live}))
+    outcome = combine_outcomes(without_adverse.judgement.outcome, with_adverse.judgement.outcome, full)
+    evaluation = msgspec.structs.replace(without_adverse.judgement, outcome=outcome, live=live[:OWNERS_MAX])
+    return msgspec.structs.replace(with_adverse, judgement=evaluation)
 
 
 def _evaluate_all_groups(
-    case: EvaluationContext, adverse: AdverseEffects
+    context: EvaluationContext, adverse: AdverseEffects
 ) -> tuple[GroupTrace, ...] | EvaluationFault:
     """Judge the classes in their order, because a class may be made from the outputs of earlier classes."""
-    facts = _build_request_facts(case, adverse)
-    workings: list[GroupTrace] = []
+    facts = _build_request_facts(context, adverse)
+    traces: list[GroupTrace] = []
     outputs: list[ParentOutput] = []
-    for index, group in enumerate(case.intent.body.classes):
-        working = _evaluate_group(facts, index, group, outputs)
-        if isinstance(working, EvaluationFault):
-            return working
-        workings.append(working)
-    return tuple(workings)
+    for index, group in enumerate(context.intent.body.classes):
+        trace = _evaluate_group(facts, index, group, outputs)
+        if isinstance(trace, EvaluationFault):
+            return trace
+        traces.append(trace)
+    return tuple(traces)
 
 
-def _build_request_facts(case: EvaluationContext, adverse: AdverseEffects) -> _RequestFacts:
+def _build_request_facts(context: EvaluationContext, adverse: AdverseEffects) -> _RequestFacts:
     """Check the ask, credential chain, requester, evidence and approvals. Records `struck` as invalid do not count.
 
     The requester needs a launch ticket, unless it is automation under the node's own key. A missing ticket or
     credential defers; a wrong one refuses. The ask is also deferred if struck records gave it a tier or a voucher.
     """
-    governance, intent, t = case.governance, case.intent, case.ask.body.t
-    struck = adverse.struck
-    records = {**case.relied, **adverse.added}
-    relied = {record_id: record for record_id, record in records.items() if record_id not in struck}
+    governance, intent, t = context.governance, context.intent, context.vote_request.body.t
+    disqualified = adverse.voided
+    records = {**context.dependency_records, **adverse.replacements}
+    dependency_records = {
+        record_id: record for record_id, record in records.items() if record_id not in disqualified
+    }
     findings = FindingCollector()
-    findings.extend(_check_vote_request(case, struck))
+    findings.extend(_check_vote_request(context, disqualified))
     if adverse.overflows:
         findings.add(refuse("adverse_many", adverse_max=ADVERSE_PER_VOTE_MAX))
-    findings.extend(adverse.against.get(intent.id, ()))
-    chain = verify_credential_chain(intent.body.credential, relied, governance.epoch, governance.taxonomy, t)
-    ticketed = case.granted.ticket
+    findings.extend(adverse.findings_by_id.get(intent.id, ()))
+    chain = verify_credential_chain(
+        intent.body.credential, dependency_records, governance.epoch, governance.taxonomy, t
+    )
+    ticketed = context.assumed_needs.ticket
     if isinstance(chain, Finding):
-        is_revoked = intent.body.credential in case.relied and intent.body.credential not in relied
+        is_revoked = (
+            intent.body.credential in context.dependency_records
+            and intent.body.credential not in dependency_records
+        )
         findings.add(
             refuse("credential_revoked", id=shorten_record_id(intent.body.credential))
             if is_revoked
@@ -261,54 +275,63 @@ def _build_request_facts(case: EvaluationContext, adverse: AdverseEffects) -> _R
         if chain.subject != intent.body.requester or chain.links[0].member != intent.member:
             findings.add(refuse("requester_wrong", wanted=intent.body.requester, subject=chain.subject))
         if not ticketed:
-            ticket = find_launch_ticket(intent, chain, relied, t)
+            ticket = find_launch_ticket(intent, chain, dependency_records, t)
             if isinstance(ticket, Finding):
                 findings.add(ticket)
             ticketed = isinstance(ticket, VerifiedRecord)
-    appraisal, evidence_problem = appraise_evidence(intent, relied, governance.epoch, t, governance.edition)
+    appraisal, evidence_problem = appraise_evidence(
+        intent, dependency_records, governance.epoch, t, governance.edition
+    )
     findings.add(evidence_problem)
-    if struck and governance.edition >= Edition.THIRD:
+    if disqualified and governance.edition >= Edition.THIRD:
         # The state follows from the ask alone, so it would have the tier that the struck records have given.
-        alone, _ = appraise_evidence(intent, case.relied, governance.epoch, t, governance.edition)
-        if alone.tier > appraisal.tier:
-            findings.add(defer("evidence_struck", tier=alone.tier))
-    vouchers = ValidVouchers(case, relied)
-    if struck and vouchers.held != ValidVouchers(case, case.relied).held:
+        baseline_appraisal, _ = appraise_evidence(
+            intent, context.dependency_records, governance.epoch, t, governance.edition
+        )
+        if baseline_appraisal.tier > appraisal.tier:
+            findings.add(defer("evidence_struck", tier=baseline_appraisal.tier))
+    vouchers = ValidVouchers(context, dependency_records)
+    if (
+        disqualified
+        and vouchers.covered_keys != ValidVouchers(context, context.dependency_records).covered_keys
+    ):
         # For the same reason, the state would say that the data are vouched for.
         findings.add(defer("voucher_struck"))
-    about_code = _group_statements_by_digest(case, relied, appraisal)
-    if case.granted.tier > appraisal.tier:
-        appraisal = EvidenceResult(case.granted.tier, freshness=appraisal.freshness)
-    approvals, notes = (
-        evaluate_approvals(intent, valid_chain, relied, governance.epoch, governance.taxonomy, t)
+    code_statements = _group_statements_by_digest(context, dependency_records, appraisal)
+    if context.assumed_needs.tier > appraisal.tier:
+        appraisal = EvidenceResult(context.assumed_needs.tier, freshness=appraisal.freshness)
+    approvals, approval_findings = (
+        evaluate_approvals(intent, valid_chain, dependency_records, governance.epoch, governance.taxonomy, t)
         if valid_chain is not None
         else (frozenset[str](), ())
     )
     return _RequestFacts(
-        case=case,
+        context=context,
         adverse=adverse,
-        relied=relied,
-        certificates=PermitCheckCache(relied),
-        findings=tuple(findings.collected),
+        dependency_records=dependency_records,
+        certificates=PermitCheckCache(dependency_records),
+        findings=tuple(findings.findings),
         chain=valid_chain,
         ticketed=ticketed,
         appraisal=appraisal,
-        approvals=approvals | case.granted.approvals,
-        notes=notes,
-        policies=find_latest_owner_policies(relied, governance.epoch),
-        statements=about_code,
+        approvals=approvals | context.assumed_needs.approvals,
+        approval_findings=approval_findings,
+        policies=find_latest_owner_policies(dependency_records, governance.epoch),
+        statements=code_statements,
         vouchers=vouchers,
     )
 
 
 def _group_statements_by_digest(
-    case: EvaluationContext, relied: Mapping[bytes, AnyRecord], appraisal: EvidenceResult
+    context: EvaluationContext, dependency_records: Mapping[bytes, AnyRecord], appraisal: EvidenceResult
 ) -> dict[bytes | None, list[SignedStatement]]:
     """The statements about code, by digest. From tier 1 on, only digests that the evidence binds count."""
-    if case.governance.edition < Edition.FOURTH:
+    if context.governance.edition < Edition.FOURTH:
         return {}
     by_digest: dict[bytes | None, list[SignedStatement]] = {}
-    for statement in list_code_statements(relied, case.governance, case.ask.body.t):
+    for statement in list_code_statements(
+        dependency_records, context.governance, context.vote_request.body.t
+    ):
         for digest in set(statement.record.header.subject):
             if not appraisal.tier or digest in appraisal.sources:
                 by_digest.setdefault(digest, []).append(statement)
@@ -319,27 +342,29 @@ def _build_code_facts(
     facts: _RequestFacts, group: PartitionGroup, sources: Iterable[SourceVersion]
 ) -> tuple[CodeFacts, tuple[bytes, ...]]:
     """The facts about the code of a class, and the ids of the statements that they follow from."""
-    case, intent = facts.case, facts.case.intent
-    if case.governance.edition < Edition.FOURTH:
+    context, intent = facts.context, facts.context.intent
+    if context.governance.edition < Edition.FOURTH:
         return CodeFacts(authors=intent.body.code.authors, reviewers=intent.body.code.reviewers), ()
-    about_code = _select_valid_statements(facts, group)
+    code_statements = _select_valid_statements(facts, group)
     owners = {owner for source in sources for owner in source.state.owners}
-    supposed_reviews = case.granted.build_assumed_code_facts(intent.member, owners)
-    ids = sorted(statement.record.id for statement in (*about_code.authorships, *about_code.reviews))
-    return about_code.to_code_facts().with_reviews(supposed_reviews), tuple(ids)
+    assumed_reviews = context.assumed_needs.build_assumed_code_facts(intent.member, owners)
+    ids = sorted(
+        statement.record.id for statement in (*code_statements.authorships, *code_statements.reviews)
+    )
+    return code_statements.to_code_facts().with_reviews(assumed_reviews), tuple(ids)
 
 
-def _check_vote_request(case: EvaluationContext, struck: Mapping[bytes, str]) -> list[Finding]:
+def _check_vote_request(context: EvaluationContext, disqualified: Mapping[bytes, str]) -> list[Finding]:
     """Refuse unless intent and ask belong together, are in force, and are of this coalition."""
-    intent, ask, epoch = case.intent, case.ask, case.governance.epoch
-    t = ask.body.t
+    intent, vote_request, epoch = context.intent, context.vote_request, context.governance.epoch
+    t = vote_request.body.t
     findings: list[Finding] = []
-    if ask.body.intent != intent.id or ask.member != intent.member:
+    if vote_request.body.intent != intent.id or vote_request.member != intent.member:
         findings.append(refuse("ask_not_the_requesters"))
-    asked_epochs = [(reference.scope, reference.epoch) for reference in ask.body.epochs]
-    if asked_epochs != [(epoch.coalition, epoch.id)]:
+    requested_epochs = [(reference.scope, reference.epoch) for reference in vote_request.body.epochs]
+    if requested_epochs != [(epoch.coalition, epoch.id)]:
         findings.append(refuse("scope_wrong"))
-    for record in (intent, ask):
+    for record in (intent, vote_request):
         if record.header.coalition != epoch.coalition or record.role != "node":
             findings.append(refuse("record_foreign", kind=record.header.kind))
         if record.member not in epoch.members:
@@ -348,15 +373,15 @@ def _check_vote_request(case: EvaluationContext, struck: Mapping[bytes, str]) ->
             t
         ):
             findings.append(refuse("node_key_not_in_force", member=record.member))
-        if record.authority is not None and record.authority in struck:
+        if record.authority is not None and record.authority in disqualified:
             findings.append(refuse("node_key_revoked", member=record.member))
-        if record.id in struck:
+        if record.id in disqualified:
             findings.append(refuse("intent_revoked", kind=record.header.kind))
-    if t >= intent.body.expires or t - intent.header.at > ASK_AGE_S_MAX:
+    if t >= intent.body.expires or t - intent.header.at > VOTE_REQUEST_AGE_S_MAX:
         findings.append(refuse("intent_expired", expires=intent.body.expires))
-    if intent.header.at > t + ASK_AHEAD_S:
+    if intent.header.at > t + VOTE_REQUEST_AHEAD_S:
         findings.append(refuse("intent_early", at=intent.header.at))
-    if intent.header.realm != ask.header.realm:
+    if intent.header.realm != vote_request.header.realm:
         findings.append(refuse("realm_mixed"))
     return findings
 
@@ -365,8 +390,8 @@ def _evaluate_group(
     facts: _RequestFacts, index: int, group: PartitionGroup, outputs: list[ParentOutput]
 ) -> GroupTrace | EvaluationFault:
     """Judge one class of items, and append its output to `outputs`. The strictest finding or policy decides."""
-    case, governance = facts.case, facts.case.governance
-    intent, t = case.intent, case.ask.body.t
+    context, governance = facts.context, facts.context.governance
+    intent, t = context.intent, context.vote_request.body.t
     findings = FindingCollector(list(facts.findings))
     findings.extend(_check_group_declaration(facts, index, group))
     inputs, input_findings = _check_group_inputs(facts, group)
@@ -379,34 +404,34 @@ def _evaluate_group(
     sources: tuple[SourceVersion, ...] = (
         *inputs,
         *parents,
-        *build_crossing_sources(case, group, facts.vouchers),
+        *build_crossing_sources(context, group, facts.vouchers),
     )
     unvouched = facts.vouchers.find_unvouched_inputs(group, sources)
     # Data stay in their preview (realm), and reach a lower trust tier (slope) only if their owners allow it.
     # Both checks take data from other coalitions as the writer states them, whatever a voucher says.
-    read_sources: tuple[SourceVersion, ...] = (*inputs, *build_declared_crossing_sources(case, group))
+    read_sources: tuple[SourceVersion, ...] = (*inputs, *build_declared_crossing_sources(context, group))
     findings.add(find_environment_problem(intent.header.realm, read_sources))
     transitions = find_applicable_transitions(
-        group.asset, intent.body.purpose, facts.relied, governance.epoch, t
+        group.asset, intent.body.purpose, facts.dependency_records, governance.epoch, t
     )
     findings.extend(_check_trust_downgrades(facts, group, read_sources, transitions))
     owners = compute_output_owners(intent.member, sources, transitions)
     findings.extend(_check_state_limits(owners, sources))
     weight, supports = _compute_weight(facts, inputs)
-    code, about_code = _build_code_facts(facts, group, sources)
+    code, code_statements = _build_code_facts(facts, group, sources)
     request = PartitionGroupFacts(
-        case=case,
+        context=context,
         group=group,
         chain=facts.chain,
         inputs=sources,
         weight=weight,
         tier=facts.appraisal.tier,
-        fresh=facts.appraisal.freshness == "fresh" or case.granted.fresh,
+        fresh=facts.appraisal.freshness == "fresh" or context.assumed_needs.fresh,
         ticketed=facts.ticketed,
         approvals=facts.approvals,
         input_checks=_collect_passed_input_checks(facts, inputs),
         policies=facts.policies,
-        followed=compute_output_classes(case, group, sources, facts.relied),
+        inherited_classes=compute_output_classes(context, group, sources, facts.dependency_records),
         code=code,
         vouched=not unvouched,
     )
@@ -423,7 +448,7 @@ def _evaluate_group(
     outputs.append(
         ParentOutput(group.asset, outcome, add_obligations_to_state(state, outcome.obligations), is_tainted)
     )
-    judgement = GroupEvaluation(
+    evaluation = GroupEvaluation(
         outcome=outcome,
         weight=weight,
         state=state,
@@ -433,7 +458,7 @@ def _evaluate_group(
         ],
     )
     return GroupTrace(
-        judgement=judgement,
+        judgement=evaluation,
         supports=tuple((support.code, support.source, support.weight) for support in supports),
         bundles=evaluations,
         approvals=tuple(sorted(facts.approvals)),
@@ -441,7 +466,7 @@ def _evaluate_group(
         tier=facts.appraisal.tier,
         executables=facts.appraisal.executables,
         freshness=facts.appraisal.freshness,
-        statements=about_code,
+        statements=code_statements,
     )
 
 
@@ -453,8 +478,10 @@ def _check_trust_downgrades(
 ) -> Iterator[Finding]:
     """Defer a flow of data to a lower trust tier, unless their owners allow it, or a dry run supposes so."""
     for finding in find_trust_downgrades(facts.appraisal.tier, group.asset, read_sources, transitions):
-        is_supposed = any(need.parameters.get("member") in facts.case.granted.trust for need in finding.needs)
-        if not is_supposed:
+        is_assumed = any(
+            need.parameters.get("member") in facts.context.assumed_needs.trust for need in finding.needs
+        )
+        if not is_assumed:
             yield finding
 
 
@@ -479,14 +506,14 @@ def _combine_outcomes(
     """Allow only what all findings and policies allow. A deferral also says why approvals or vouchers did not count."""
     full = build_full_extent(len(group.items), len(group.columns))
     outcome = findings.to_outcome(full)
-    for working in evaluations:
+    for trace in evaluations:
+        outcome = combine_outcomes(outcome, extend_to_copied_columns(trace.outcome, group.column_notes), full)
+    if outcome.mode is OutcomeKind.DEFER and facts.approval_findings:
         outcome = combine_outcomes(
-            outcome, extend_to_copied_columns(working.outcome, group.column_notes), full
+            outcome, FindingCollector(list(facts.approval_findings)).to_outcome(full), full
         )
-    if outcome.mode is OutcomeKind.DEFER and facts.notes:
-        outcome = combine_outcomes(outcome, FindingCollector(list(facts.notes)).to_outcome(full), full)
     needs_voucher = outcome.mode is OutcomeKind.DEFER and any(need.code == VOUCHER for need in outcome.needs)
-    if needs_voucher and facts.case.governance.edition >= Edition.FOURTH:
+    if needs_voucher and facts.context.governance.edition >= Edition.FOURTH:
         outcome = combine_outcomes(outcome, FindingCollector(unvouched).to_outcome(full), full)
     return outcome
 
@@ -499,10 +526,10 @@ def _add_column_classes(
     Refuse if they are too many, or if the state cannot name the columns of a withheld class. Defer if a release that
     lowered a class no longer counts (is `struck`).
     """
-    case, group = facts.case, request.group
-    classes, problem = compute_classes_to_record(case, group, request.followed, outcome)
-    if facts.adverse.struck and request.followed != compute_output_classes(
-        case, group, request.inputs, case.relied
+    context, group = facts.context, request.group
+    classes, problem = compute_classes_to_record(context, group, request.inherited_classes, outcome)
+    if facts.adverse.voided and request.inherited_classes != compute_output_classes(
+        context, group, request.inputs, context.dependency_records
     ):
         # The state follows from the ask alone, so it would lack the classes that the struck release has lowered.
         problem = problem or defer("release_struck", asset=group.asset)
@@ -534,35 +561,40 @@ def _check_state_limits(owners: tuple[str, ...], inputs: Iterable[SourceVersion]
         yield refuse("owners_many", owners_max=OWNERS_MAX)
     states = [source.state for source in inputs]
     classes = {name for state in states for name in state.data_classes}
-    if len(classes) > TERMS_MAX or len(merge_reasons(*(state.restrictions for state in states))) > TERMS_MAX:
-        yield refuse("classes_many", classes_max=TERMS_MAX)
+    if (
+        len(classes) > STATE_ENTRIES_MAX
+        or len(merge_reasons(*(state.restrictions for state in states))) > STATE_ENTRIES_MAX
+    ):
+        yield refuse("classes_many", classes_max=STATE_ENTRIES_MAX)
 
 
-def _refuse_if_too_many_obligations(working: GroupTrace) -> GroupTrace:
+def _refuse_if_too_many_obligations(trace: GroupTrace) -> GroupTrace:
     """Refuse a class whose output could not be recorded: its state cannot carry the obligations of the decision."""
-    judgement = working.judgement
-    permits = judgement.outcome.mode.rank >= OutcomeKind.RESTRICT.rank
-    if not permits or not has_too_many_restrictions(judgement.state, judgement.outcome.obligations):
-        return working
-    refused = refuse("classes_many", classes_max=TERMS_MAX).cause
+    evaluation = trace.judgement
+    permits = evaluation.outcome.mode.rank >= OutcomeKind.RESTRICT.rank
+    if not permits or not has_too_many_restrictions(evaluation.state, evaluation.outcome.obligations):
+        return trace
+    refused = refuse("classes_many", classes_max=STATE_ENTRIES_MAX).cause
     outcome = msgspec.structs.replace(
-        judgement.outcome, mode=OutcomeKind.REFUSE, causes=merge_reasons(judgement.outcome.causes, (refused,))
+        evaluation.outcome,
+        mode=OutcomeKind.REFUSE,
+        causes=merge_reasons(evaluation.outcome.causes, (refused,)),
     )
-    return msgspec.structs.replace(working, judgement=msgspec.structs.replace(judgement, outcome=outcome))
+    return msgspec.structs.replace(trace, judgement=msgspec.structs.replace(evaluation, outcome=outcome))
 
 
-def _compact_outcome(working: GroupTrace) -> GroupTrace:
+def _compact_outcome(trace: GroupTrace) -> GroupTrace:
     """Remove the parts of an outcome that mean nothing below *restrict*: extent, obligations, and needs of a refusal.
 
     This is the last step, because the meet of a deferral and another outcome looks at both extents.
     """
-    outcome = working.judgement.outcome
+    outcome = trace.judgement.outcome
     if outcome.mode.rank >= OutcomeKind.RESTRICT.rank:
-        return working
+        return trace
     needs = outcome.needs if outcome.mode is OutcomeKind.DEFER else ()
     compacted = Outcome(mode=outcome.mode, extent=build_full_extent(0, 0), needs=needs, causes=outcome.causes)
-    judgement = msgspec.structs.replace(working.judgement, outcome=compacted)
-    return msgspec.structs.replace(working, judgement=judgement)
+    evaluation = msgspec.structs.replace(trace.judgement, outcome=compacted)
+    return msgspec.structs.replace(trace, judgement=evaluation)
 
 
 def _check_group_declaration(facts: _RequestFacts, index: int, group: PartitionGroup) -> list[Finding]:
@@ -570,22 +602,24 @@ def _check_group_declaration(facts: _RequestFacts, index: int, group: PartitionG
 
     Also refuse a crossing (another coalition's input) that understates its voucher or names another member's asset.
     """
-    case = facts.case
-    intent = case.intent
-    findings = list(check_crossings(case, group))
-    writer = case.governance.epoch.find_asset_writer(group.asset)
+    context = facts.context
+    intent = context.intent
+    findings = list(check_crossings(context, group))
+    writer = context.governance.epoch.find_asset_writer(group.asset)
     if writer != intent.member:
         findings.append(refuse("not_the_writer", asset=group.asset, member=intent.member))
     same_asset = [earlier for earlier in intent.body.classes[:index] if earlier.asset == group.asset]
-    partitions = [output.partition for item_class in (*same_asset, group) for output in item_class.items]
+    partitions = [
+        output.partition for partition_group in (*same_asset, group) for output in partition_group.items
+    ]
     if len(partitions) != len(set(partitions)):
         findings.append(refuse("item_twice", asset=group.asset))
     if len(group.columns) != len(set(group.columns)):
         findings.append(refuse("column_twice", asset=group.asset))
-    rules = case.governance.list_asset_rules(group.asset)
+    rules = context.governance.list_asset_rules(group.asset)
     # If signed policy classes or lists columns, an intent cannot evade it by declaring no columns.
     evades_classes = group.may_have_undeclared_columns() and any(rule.columns for rule in rules)
-    evades_list = not group.listed and case.governance.get_export_allowlist(group.asset) is not None
+    evades_list = not group.listed and context.governance.get_export_allowlist(group.asset) is not None
     if evades_classes or evades_list:
         findings.append(refuse("columns_undeclared", asset=group.asset))
     if facts.chain is not None:
@@ -607,52 +641,52 @@ def _check_group_inputs(
     An input is unusable if it is struck, lacks records, was not promoted, or has no sound permit that it kept to. One
     with a failed check, or with unbound content that this member may not read, is returned, but with a refusal.
     """
-    inputs_by_item = [output.inputs for output in group.items if output.inputs]
-    input_ids = set(group.inputs).union(*inputs_by_item)
-    readings = [_check_input_cached(facts, input_id) for input_id in sorted(input_ids)]
-    findings = [finding for reading in readings for finding in reading.findings]
-    inputs = [reading.usable for reading in readings if reading.usable is not None]
-    inputs += facts.case.granted.inputs
-    states_differ = len({_collect_input_states(facts, ids) for ids in inputs_by_item}) > 1
-    an_item_lacks_inputs = 0 < len(inputs_by_item) < len(group.items)
-    if states_differ or an_item_lacks_inputs:
+    inputs_by_partition = [output.inputs for output in group.items if output.inputs]
+    input_ids = set(group.inputs).union(*inputs_by_partition)
+    results = [_check_input_cached(facts, input_id) for input_id in sorted(input_ids)]
+    findings = [finding for result in results for finding in result.findings]
+    inputs = [result.usable for result in results if result.usable is not None]
+    inputs += facts.context.assumed_needs.inputs
+    states_differ = len({_collect_input_states(facts, ids) for ids in inputs_by_partition}) > 1
+    partition_lacks_inputs = 0 < len(inputs_by_partition) < len(group.items)
+    if states_differ or partition_lacks_inputs:
         findings.append(refuse("class_mixed", asset=group.asset))
     return inputs, findings
 
 
 def _collect_input_states(facts: _RequestFacts, input_ids: Iterable[bytes]) -> frozenset[bytes]:
-    readings = (_check_input_cached(facts, input_id) for input_id in input_ids)
-    return frozenset(reading.state for reading in readings if reading.usable is not None)
+    results = (_check_input_cached(facts, input_id) for input_id in input_ids)
+    return frozenset(result.state for result in results if result.usable is not None)
 
 
 def _check_input_cached(facts: _RequestFacts, version_id: bytes) -> _InputCheckResult:
     """Read an input, and cache the result: checking its certificate takes up to a millisecond."""
-    reading = facts.inputs_read.get(version_id)
-    if reading is None:
-        reading = facts.inputs_read[version_id] = _check_input(facts, version_id)
-    return reading
+    result = facts.checked_inputs.get(version_id)
+    if result is None:
+        result = facts.checked_inputs[version_id] = _check_input(facts, version_id)
+    return result
 
 
 def _check_input(facts: _RequestFacts, version_id: bytes) -> _InputCheckResult:
     """Check one input. It is unusable if an adverse record strikes it, or if its own records do not check."""
-    adverse, governance = facts.adverse, facts.case.governance
-    if version_id in adverse.struck:
-        names = build_version_parameters(facts.case.relied.get(version_id))
+    adverse, governance = facts.adverse, facts.context.governance
+    if version_id in adverse.voided:
+        names = build_version_parameters(facts.context.dependency_records.get(version_id))
         return _InputCheckResult(
-            None, b"", (refuse("input_struck", reason=adverse.struck[version_id], **names),)
+            None, b"", (refuse("input_struck", reason=adverse.voided[version_id], **names),)
         )
     source = verify_input(version_id, facts.certificates, governance.epochs, governance.edition)
     if isinstance(source, Finding):
         return _InputCheckResult(None, b"", (source,))
     version = source.actuation
-    is_marked = not adverse.marked.isdisjoint((version.id, version.body.intent))
-    source = replace(source, marked=is_marked)
-    findings = (*_check_unbound_content(facts.case, version), *adverse.against.get(version_id, ()))
+    is_tainted = not adverse.tainted.isdisjoint((version.id, version.body.intent))
+    source = replace(source, marked=is_tainted)
+    findings = (*_check_unbound_content(facts.context, version), *adverse.findings_by_id.get(version_id, ()))
     return _InputCheckResult(source, encode(source.state), findings)
 
 
 def _check_unbound_content(
-    case: EvaluationContext, version: VerifiedRecord[MaterializationRecord]
+    context: EvaluationContext, version: VerifiedRecord[MaterializationRecord]
 ) -> Iterator[Finding]:
     """Refuse an input whose content no digest binds, unless policy lets this member read it.
 
@@ -661,11 +695,11 @@ def _check_unbound_content(
     if version.body.content.bound_by != "nothing":
         return
     settings = {
-        rule.get_unhashed_read_access() for rule in case.governance.list_asset_rules(version.body.asset)
+        rule.get_unhashed_read_access() for rule in context.governance.list_asset_rules(version.body.asset)
     }
     nobody_may_read = False in settings
     only_writer_may_read = not settings or None in settings
-    is_writer = version.member == case.intent.member
+    is_writer = version.member == context.intent.member
     if nobody_may_read or (only_writer_may_read and not is_writer):
         yield refuse("content_unbound", asset=version.body.asset)
 
@@ -680,35 +714,37 @@ def _compute_weight(
     """
     if facts.chain is None:
         return 0, ()
-    subjects = frozenset({facts.case.intent.id, *(source.actuation.id for source in inputs)})
-    case = facts.case
+    subjects = frozenset({facts.context.intent.id, *(source.actuation.id for source in inputs)})
+    context = facts.context
     by_other_members = {
         record_id: record
-        for record_id, record in facts.relied.items()
-        if record.member != case.intent.member
-        and _is_in_force(record, case.governance.epoch, case.ask.body.t)
+        for record_id, record in facts.dependency_records.items()
+        if record.member != context.intent.member
+        and _is_in_force(record, context.governance.epoch, context.vote_request.body.t)
     }
     # A policy that names no weight leaves it to the other policies. The lowest weight that is named holds.
-    weights = (bundle.policy.observation_weight for bundle in case.governance.bundles)
-    named_weights = [weight for weight in weights if weight]
+    weights = (bundle.policy.observation_weight for bundle in context.governance.policies)
+    configured_weights = [weight for weight in weights if weight]
     return compute_intent_weight(
         facts.chain,
-        case.governance.taxonomy,
+        context.governance.taxonomy,
         facts.appraisal.tier,
-        facts.relied,
+        facts.dependency_records,
         by_other_members,
         subjects,
-        min(named_weights, default=0),
+        min(configured_weights, default=0),
     )
 
 
 def _collect_passed_input_checks(facts: _RequestFacts, inputs: list[VerifiedInput]) -> frozenset[str]:
     """The checks that the inputs passed. Only authors that could also report a failure count."""
-    governance, t = facts.case.governance, facts.case.ask.body.t
-    speakers = ReportingRights(governance.epoch, governance.taxonomy, governance.observers, facts.relied)
-    passed = (record for record in facts.relied.values() if record.header.outcome == "passed")
+    governance, t = facts.context.governance, facts.context.vote_request.body.t
+    reporting_rights = ReportingRights(
+        governance.epoch, governance.taxonomy, governance.observers, facts.dependency_records
+    )
+    passed = (record for record in facts.dependency_records.values() if record.header.outcome == "passed")
     in_force = [record for record in passed if _is_in_force(record, governance.epoch, t)]
-    return collect_passed_checks([source.actuation for source in inputs], in_force, speakers)
+    return collect_passed_checks([source.actuation for source in inputs], in_force, reporting_rights)
 
 
 def _is_in_force(record: AnyRecord, epoch: EpochState, t: int) -> bool:
@@ -721,9 +757,9 @@ def _is_in_force(record: AnyRecord, epoch: EpochState, t: int) -> bool:
 
 
 def _check_minimum_weight(facts: _RequestFacts, weight: int) -> list[Finding]:
-    if facts.case.granted.weight:
+    if facts.context.assumed_needs.weight:
         return []
-    weight_min = max((bundle.policy.weight_min for bundle in facts.case.governance.bundles), default=0)
+    weight_min = max((bundle.policy.weight_min for bundle in facts.context.governance.policies), default=0)
     if weight >= weight_min:
         return []
     need = Need(code="corroboration", parameters={"weight": weight_min})
@@ -734,9 +770,9 @@ def _build_output_state(
     facts: _RequestFacts, request: PartitionGroupFacts, owners: tuple[str, ...], weight: int
 ) -> GovernanceState:
     """The output's state. It inherits its inputs' restrictions, from the third edition on without replacements."""
-    intent = facts.case.intent
+    intent = facts.context.intent
     # A replacement that is done says nothing about the data that are made from it.
-    not_inherited = REPLACEMENTS if facts.case.governance.edition >= Edition.THIRD else ()
+    not_inherited = REPLACEMENTS if facts.context.governance.edition >= Edition.THIRD else ()
     inherited: tuple[Obligation, ...] = merge_reasons(
         *(source.state.restrictions for source in request.inputs)
     )
@@ -747,9 +783,9 @@ def _build_output_state(
         owners=owners[:OWNERS_MAX],
         purpose=intent.body.purpose,
         weight=weight,
-        data_classes=request.compute_data_classes()[:TERMS_MAX],
+        data_classes=request.compute_data_classes()[:STATE_ENTRIES_MAX],
         authority_classes=tuple(sorted(facts.chain.classes)) if facts.chain is not None else (),
-        restrictions=restrictions[:TERMS_MAX],
+        restrictions=restrictions[:STATE_ENTRIES_MAX],
         context_key=facts.appraisal.context_key,
         vouched=request.vouched,
     )

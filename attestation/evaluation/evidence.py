@@ -33,21 +33,21 @@ from comity.protocol.bodies.execution import Attestation, Challenge, ContextMeas
 from comity.protocol.bodies.governance import Endorsement, PublicKey, ReferenceValues
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.evidence import (
-    QUOTED_BYTES_MAX,
+    HARDWARE_EVIDENCE_BYTES_MAX,
     Hardware,
     HardwareEvidence,
     compute_evidence_binding,
     compute_tpm_digest,
 )
 from comity.protocol.errors import DecodeError
-from comity.protocol.limits import ASK_AHEAD_S, CHALLENGE_AGE_S_MAX, ENDORSEMENTS_MAX
+from comity.protocol.limits import CHALLENGE_AGE_S_MAX, ENDORSEMENTS_MAX, VOTE_REQUEST_AHEAD_S
 from comity.protocol.serialization.encoding import decode
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, filter_by_body_type
 
 AFFIRMING: Final = 2
 NONE: Final = 0
-UNRECOGNISED: Final = 33
+UNRECOGNIZED: Final = 33
 
 Freshness: TypeAlias = Literal["none", "fresh", "stale"]
 
@@ -80,7 +80,7 @@ class EvidenceResult:
 class _AppraisalContext:
     """The records that an ask relies on, and the epoch and time at which they have to count."""
 
-    relied: Mapping[bytes, AnyRecord]
+    dependency_records: Mapping[bytes, AnyRecord]
     epoch: EpochState
     t: int
     requester: str
@@ -89,7 +89,9 @@ class _AppraisalContext:
     def list_reference_values(self) -> list[VerifiedRecord[ReferenceValues]]:
         return [
             record
-            for record in filter_by_body_type(ReferenceValues, map(self.relied.get, sorted(self.relied)))
+            for record in filter_by_body_type(
+                ReferenceValues, map(self.dependency_records.get, sorted(self.dependency_records))
+            )
             if record.member in self.epoch.body.publishers
             and record.header.key in self.epoch.get_organization_key_ids(record.member)
             and (record.body.not_after == 0 or self.t < record.body.not_after)
@@ -97,7 +99,7 @@ class _AppraisalContext:
 
     def list_endorsements(self, kind: str) -> tuple[bytes, ...]:
         """The files for a kind of evidence. Their makers have signed them, so anybody may have published them."""
-        bodies = (self.relied[i].body for i in sorted(self.relied))
+        bodies = (self.dependency_records[i].body for i in sorted(self.dependency_records))
         valid = (b for b in bodies if isinstance(b, Endorsement) and b.not_before <= self.t < b.not_after)
         return tuple(body.blob for body in valid if body.type == kind)[:ENDORSEMENTS_MAX]
 
@@ -105,7 +107,9 @@ class _AppraisalContext:
         """The challenges of other members that evidence is bound to."""
         return [
             record
-            for record in filter_by_body_type(Challenge, map(self.relied.get, evidence.challenges))
+            for record in filter_by_body_type(
+                Challenge, map(self.dependency_records.get, evidence.challenges)
+            )
             if record.member != self.requester
             and record.root_key in self.epoch.get_organization_key_ids(record.member)
             and record.is_in_force(self.t)
@@ -119,7 +123,7 @@ def count_required_challengers(epoch: EpochState) -> int:
 
 def appraise_evidence(
     intent: VerifiedRecord[Intent],
-    relied: Mapping[bytes, AnyRecord],
+    dependency_records: Mapping[bytes, AnyRecord],
     epoch: EpochState,
     t: int,
     edition: Edition,
@@ -131,14 +135,17 @@ def appraise_evidence(
     Software alone reaches tier 1, or 0 if the epoch has publishers and none recognises the code. From the third edition
     on, the first device's evidence can reach more. The highest tier wins, and then fresh evidence.
     """
-    held, results = _AppraisalContext(relied, epoch, t, intent.member, edition), list[EvidenceResult]()
-    is_third = edition >= Edition.THIRD
+    appraisal_context, results = (
+        _AppraisalContext(dependency_records, epoch, t, intent.member, edition),
+        list[EvidenceResult](),
+    )
+    supports_hardware = edition >= Edition.THIRD
     # One device for each ask: its signatures take milliseconds to check.
-    devices_left = int(is_third)
-    for record in filter_by_body_type(Attestation, map(relied.get, sorted(relied))):
+    devices_left = int(supports_hardware)
+    for record in filter_by_body_type(Attestation, map(dependency_records.get, sorted(dependency_records))):
         body = record.body
         # Earlier editions do not know the lock file.
-        context = body.context if is_third else msgspec.structs.replace(body.context, lock=None)
+        context = body.context if supports_hardware else msgspec.structs.replace(body.context, lock=None)
         if edition < Edition.FOURTH:
             context = msgspec.structs.replace(context, sources=())
         expected = compute_evidence_binding(
@@ -146,26 +153,30 @@ def appraise_evidence(
         )
         if (body.intent, record.header.key, body.binding) != (intent.id, intent.header.key, expected):
             return EvidenceResult(tier=0), refuse("evidence_spliced")
-        appraisal = _appraise_software(context, held)
+        appraisal = _appraise_software(context, appraisal_context)
         if body.type == "software":
             lines = (
                 *appraisal.lines,
                 *_check_container_image(context, EvidenceVerdict(), ()),
-                _NO_DEVICE if is_third else _TOO_EARLY,
+                _NO_DEVICE_LINE if supports_hardware else _OLD_EDITION_LINE,
             )
             appraisal = replace(appraisal, tier=min(appraisal.tier, 1), lines=lines)
         elif devices_left:
-            appraisal, devices_left = _add_device_checks(appraisal, body, body.type, held), 0
+            appraisal, devices_left = _add_device_checks(appraisal, body, body.type, appraisal_context), 0
         else:
             continue
         appraisal = replace(appraisal, sources=frozenset(context.sources))
-        results.append(_add_freshness_check(appraisal, body, held) if is_third else appraisal)
+        results.append(
+            _add_freshness_check(appraisal, body, appraisal_context) if supports_hardware else appraisal
+        )
     best = max(results, key=lambda result: (result.tier, result.freshness == "fresh"), default=None)
     return best or EvidenceResult(tier=0), None
 
 
-_NO_DEVICE: Final = CheckLine("platform", 1, "The process measured itself, without hardware attestation.")
-_TOO_EARLY: Final = CheckLine(
+_NO_DEVICE_LINE: Final = CheckLine(
+    "platform", 1, "The process measured itself, without hardware attestation."
+)
+_OLD_EDITION_LINE: Final = CheckLine(
     "platform",
     1,
     "The coalition uses an older protocol edition that does not support hardware attestation or challenges.",
@@ -176,7 +187,7 @@ def matches_software(values: ReferenceValues, context: ContextMeasurement) -> bo
     return context.distributions in values.distributions and context.code in values.code
 
 
-def _appraise_software(context: ContextMeasurement, held: _AppraisalContext) -> EvidenceResult:
+def _appraise_software(context: ContextMeasurement, appraisal_context: _AppraisalContext) -> EvidenceResult:
     """The highest tier that the measurement allows: any if reference values recognise it, 1 if nobody publishes any.
 
     One unexpired record, under a current key of a publisher, must name both code and packages. Else the tier is 0.
@@ -185,33 +196,37 @@ def _appraise_software(context: ContextMeasurement, held: _AppraisalContext) -> 
     def build_result(executables: int, check: Check, tier: int, text: str) -> EvidenceResult:
         return EvidenceResult(tier, executables, lines=(CheckLine(check, tier, text),))
 
-    if not held.epoch.body.publishers:
+    if not appraisal_context.epoch.body.publishers:
         return build_result(
             NONE,
             "code",
             1,
             "The coalition has no designated publisher of reference values to compare the code against.",
         )
-    naming = [record for record in held.list_reference_values() if matches_software(record.body, context)]
-    if not naming:
+    matching = [
+        record
+        for record in appraisal_context.list_reference_values()
+        if matches_software(record.body, context)
+    ]
+    if not matching:
         return build_result(
-            UNRECOGNISED,
+            UNRECOGNIZED,
             "code",
             0,
             "This combination of code and packages does not match any published reference values.",
         )
-    if held.edition >= Edition.THIRD:
-        naming = [r for r in naming if not r.body.locks or context.lock in r.body.locks]
-    if not naming:
+    if appraisal_context.edition >= Edition.THIRD:
+        matching = [r for r in matching if not r.body.locks or context.lock in r.body.locks]
+    if not matching:
         lock = (
             f"the lock file {shorten_record_id(context.lock)}"
             if context.lock
             else "a project without a lock file"
         )
         return build_result(
-            UNRECOGNISED, "lock", 0, f"The published reference values for this code do not allow {lock}."
+            UNRECOGNIZED, "lock", 0, f"The published reference values for this code do not allow {lock}."
         )
-    text = f"The code and packages match published reference values ({_format_record_ids(naming)})."
+    text = f"The code and packages match published reference values ({_format_record_ids(matching)})."
     return build_result(AFFIRMING, "code", TIER_MAX, text)
 
 
@@ -226,7 +241,7 @@ def _verify_device_evidence(
 ) -> tuple[HardwareEvidence, EvidenceVerdict]:
     """The verdict on the bytes of a device. It is kept, because one ask may be judged hundreds of times."""
     try:
-        quoted = decode(blob, HardwareEvidence, QUOTED_BYTES_MAX)
+        quoted = decode(blob, HardwareEvidence, HARDWARE_EVIDENCE_BYTES_MAX)
     except DecodeError:
         return HardwareEvidence(b""), EvidenceVerdict(
             [CheckLine("form", 0, "The evidence is not in Comity's evidence format.")]
@@ -235,46 +250,52 @@ def _verify_device_evidence(
 
 
 def _add_device_checks(
-    software: EvidenceResult, evidence: Attestation, kind: Hardware, held: _AppraisalContext
+    software: EvidenceResult, evidence: Attestation, kind: Hardware, appraisal_context: _AppraisalContext
 ) -> EvidenceResult:
     """Add the checks of a device. The lowest tier counts; if several publishers name the platform, the mildest does.
 
     Unsound evidence has tier 0. More than tier 1 needs a recognised platform, a valid context key, and any image that
     the publisher demands. A TPM must also have unwrapped the challenges of f+1 other members.
     """
-    references = [record for record in held.list_reference_values() if record.body.type == kind]
+    references = [record for record in appraisal_context.list_reference_values() if record.body.type == kind]
     roots = frozenset(root for record in references for root in record.body.roots)
-    context = VerifierContext(held.t, evidence.binding, held.list_endorsements(kind), roots, held.edition)
+    context = VerifierContext(
+        appraisal_context.t,
+        evidence.binding,
+        appraisal_context.list_endorsements(kind),
+        roots,
+        appraisal_context.edition,
+    )
     quoted, verdict = _verify_device_evidence(kind, evidence.blob, context)
     if not verdict.tier:
         return replace(software, tier=0, lines=(*verdict.lines, *software.lines))
     platform = compute_platform_digest(kind, verdict)
     lines = [*verdict.lines, *software.lines]
     if kind == "tpm2":
-        lines.append(_check_tpm_enrollment(quoted, evidence, held))
-    naming = [record for record in references if platform in record.body.platforms]
+        lines.append(_check_tpm_enrollment(quoted, evidence, appraisal_context))
+    matching = [record for record in references if platform in record.body.platforms]
     text = (
         f"The platform {shorten_record_id(platform)} matches published reference values"
-        f" ({_format_record_ids(naming)})."
+        f" ({_format_record_ids(matching)})."
     )
     lines.append(
         CheckLine("platform", TIER_MAX, text)
-        if naming
+        if matching
         else CheckLine(
             "platform",
             1,
             f"The platform {shorten_record_id(platform)} does not match any published reference values.",
         )
     )
-    demands = (
+    publisher_checks = (
         [
             *check_firmware_requirements(verdict, values.firmware),
             *_check_container_image(evidence.context, verdict, values.images),
         ]
-        for values in (record.body for record in naming)
+        for values in (record.body for record in matching)
     )
     lines += max(
-        demands,
+        publisher_checks,
         key=lambda checks: min((line.tier for line in checks), default=TIER_MAX),
         default=list(_check_container_image(evidence.context, verdict, ())),
     )
@@ -288,15 +309,15 @@ def _add_device_checks(
 
 
 def _check_container_image(
-    context: ContextMeasurement, verdict: EvidenceVerdict, wanted: Sequence[bytes]
+    context: ContextMeasurement, verdict: EvidenceVerdict, allowed_images: Sequence[bytes]
 ) -> Iterator[CheckLine]:
     """An image counts only if a register has it. Without `wanted`, no tier depends on it."""
-    otherwise = 1 if wanted else TIER_MAX
+    failure_tier = 1 if allowed_images else TIER_MAX
     if context.image is None:
-        if wanted:
+        if allowed_images:
             yield CheckLine(
                 "image",
-                otherwise,
+                failure_tier,
                 "The reference values require a container image, but the step did not report one.",
             )
         return
@@ -307,13 +328,13 @@ def _check_container_image(
     if not register:
         yield CheckLine(
             "image",
-            otherwise,
+            failure_tier,
             f"{image} is only the operator's claim. It was not measured into any hardware register.",
         )
-    elif wanted and context.image not in wanted:
+    elif allowed_images and context.image not in allowed_images:
         yield CheckLine(
             "image",
-            otherwise,
+            failure_tier,
             f"{image} was measured into {register}, but it is not listed in the reference values.",
         )
     else:
@@ -322,23 +343,31 @@ def _check_container_image(
 
 def _find_image_register(image: bytes, verdict: EvidenceVerdict) -> str:
     """The register that was extended with an image: by an event of a log, or as its only event. Else empty."""
-    wide = hashlib.sha384(image).digest()
-    alone = (sha256(bytes(len(image)) + image), hashlib.sha384(bytes(len(wide)) + wide).digest())
+    image_sha384 = hashlib.sha384(image).digest()
+    single_event_values = (
+        sha256(bytes(len(image)) + image),
+        hashlib.sha384(bytes(len(image_sha384)) + image_sha384).digest(),
+    )
     return next(
-        (name for name, value in verdict.registers.items() if value in alone), verdict.events.get(wide, "")
+        (name for name, value in verdict.registers.items() if value in single_event_values),
+        verdict.events.get(image_sha384, ""),
     )
 
 
 def _check_tpm_enrollment(
-    quoted: HardwareEvidence, evidence: Attestation, held: _AppraisalContext
+    quoted: HardwareEvidence, evidence: Attestation, appraisal_context: _AppraisalContext
 ) -> CheckLine:
     """Whether the key of a quote is in the TPM that the certificate is for: that TPM alone unwraps a challenge."""
-    named = compute_tpm_digest(quoted.certificates[0] if quoted.certificates else b"", quoted.key)
-    opened = {sha256(secret) for secret in quoted.secrets}
+    tpm_id = compute_tpm_digest(quoted.certificates[0] if quoted.certificates else b"", quoted.key)
+    decrypted_nonces = {sha256(secret) for secret in quoted.secrets}
     count = len(
-        {r.member for r in held.list_challenges(evidence) if r.body.tpm == named and r.body.nonce in opened}
+        {
+            r.member
+            for r in appraisal_context.list_challenges(evidence)
+            if r.body.tpm == tpm_id and r.body.nonce in decrypted_nonces
+        }
     )
-    needed = count_required_challengers(held.epoch)
+    needed = count_required_challengers(appraisal_context.epoch)
     text = f"The TPM decrypted challenges from {_format_member_count(count, needed)}."
     if not quoted.certificates:
         text = "The TPM has no endorsement certificate, so no member could encrypt a challenge for it."
@@ -346,15 +375,18 @@ def _check_tpm_enrollment(
 
 
 def _add_freshness_check(
-    result: EvidenceResult, evidence: Attestation, held: _AppraisalContext
+    result: EvidenceResult, evidence: Attestation, appraisal_context: _AppraisalContext
 ) -> EvidenceResult:
     """Add whether f+1 other members gave challenges in the last minute. That changes no tier."""
-    ages = [(record.member, held.t - record.header.at) for record in held.list_challenges(evidence)]
-    count = len({member for member, age in ages if -ASK_AHEAD_S <= age <= CHALLENGE_AGE_S_MAX})
-    needed = count_required_challengers(held.epoch)
+    ages = [
+        (record.member, appraisal_context.t - record.header.at)
+        for record in appraisal_context.list_challenges(evidence)
+    ]
+    count = len({member for member, age in ages if -VOTE_REQUEST_AHEAD_S <= age <= CHALLENGE_AGE_S_MAX})
+    needed = count_required_challengers(appraisal_context.epoch)
     freshness: Freshness = "fresh" if count >= needed else "stale" if evidence.challenges else "none"
     reason = f"It responds to challenges issued in the last minute by {_format_member_count(count, needed)}."
-    if len(held.epoch.members) == 1:
+    if len(appraisal_context.epoch.members) == 1:
         reason = "A single-member coalition has no other member to issue a challenge."
     text = f"The evidence is {'fresh' if count >= needed else 'not fresh'}. {reason}"
     return replace(result, freshness=freshness, lines=(*result.lines, CheckLine("freshness", TIER_MAX, text)))

@@ -32,69 +32,81 @@ from comity.protocol.serialization.verified import AnyRecord
 
 
 def compute_output_classes(
-    case: EvaluationContext,
+    context: EvaluationContext,
     group: PartitionGroup,
     sources: Sequence[SourceVersion],
-    relied: Mapping[bytes, AnyRecord],
+    dependency_records: Mapping[bytes, AnyRecord],
 ) -> InheritedClasses:
     """The classes that `follow` gives to an output, after the lines of its exports."""
-    followed = propagate_column_classes(case, group, sources, relied)
-    if not case.governance.list_exports(group.asset):
-        return followed
-    lines = _ExportSettings(case, group, has_ruling_owner=_has_other_owner_with_rules(case, sources, relied))
+    inherited_classes = propagate_column_classes(context, group, sources, dependency_records)
+    if not context.governance.list_exports(group.asset):
+        return inherited_classes
+    settings = _ExportSettings(
+        context, group, has_ruling_owner=_has_other_owner_with_rules(context, sources, dependency_records)
+    )
     return (
-        lines.apply_to_declared_columns(followed)
+        settings.apply_to_declared_columns(inherited_classes)
         if group.columns
-        else lines.apply_to_undeclared_columns(followed)
+        else settings.apply_to_undeclared_columns(inherited_classes)
     )
 
 
 def _has_other_owner_with_rules(
-    case: EvaluationContext, sources: Sequence[SourceVersion], relied: Mapping[bytes, AnyRecord]
+    context: EvaluationContext,
+    sources: Sequence[SourceVersion],
+    dependency_records: Mapping[bytes, AnyRecord],
 ) -> bool:
-    others = {owner for source in sources for owner in source.state.owners} - {case.intent.member}
-    policies = find_latest_owner_policies(relied, case.governance.epoch) if others else {}
-    return any(policy.body.rules for owner, policy in policies.items() if owner in others)
+    other_owners = {owner for source in sources for owner in source.state.owners} - {context.intent.member}
+    policies = (
+        find_latest_owner_policies(dependency_records, context.governance.epoch) if other_owners else {}
+    )
+    return any(policy.body.rules for owner, policy in policies.items() if owner in other_owners)
 
 
 class _ExportSettings:
     """The lines that all policies have for one output."""
 
     def __init__(self, case: EvaluationContext, group: PartitionGroup, *, has_ruling_owner: bool) -> None:
-        self._governance, self._group, self._has_ruling_owner = case.governance, group, has_ruling_owner
-        self._exports = [bundle.find_export(group.asset) for bundle in case.governance.bundles]
-        self._all = [get_export_settings(export) for export in self._exports if export is not None]
+        self._governance, self._group, self._has_other_owner_with_rules = (
+            case.governance,
+            group,
+            has_ruling_owner,
+        )
+        self._exports = [bundle.find_export(group.asset) for bundle in case.governance.policies]
+        self._settings = [get_export_settings(export) for export in self._exports if export is not None]
         self._copies = [note for note in group.column_notes if note.copy_of]
 
-    def _is_set_by_relevant_policies(self, label: Label, has_line: Callable[[ExportSettings], bool]) -> bool:
+    def _is_set_by_relevant_policies(
+        self, label: Label, has_setting: Callable[[ExportSettings], bool]
+    ) -> bool:
         """Whether some policy has a line, as does each policy that may have given a class."""
-        if self._has_ruling_owner:
+        if self._has_other_owner_with_rules:
             return False
-        for bundle, export in zip(self._governance.bundles, self._exports, strict=True):
-            is_giver = may_have_assigned_class(bundle, label)
-            agrees = export is not None and has_line(get_export_settings(export))
-            if is_giver and not agrees:
+        for bundle, export in zip(self._governance.policies, self._exports, strict=True):
+            may_have_assigned = may_have_assigned_class(bundle, label)
+            agrees = export is not None and has_setting(get_export_settings(export))
+            if may_have_assigned and not agrees:
                 return False
-        return any(map(has_line, self._all))
+        return any(map(has_setting, self._settings))
 
     def _is_declared_plain(self, column: str, label: Label) -> bool:
-        return self._is_set_by_relevant_policies(label, lambda lines: fold_case(column) in lines.plain)
+        return self._is_set_by_relevant_policies(label, lambda settings: fold_case(column) in settings.plain)
 
     def _is_masked(self, column: str, label: Label, classes: set[str]) -> bool:
         if label[0] != PERSONAL:
             return False
         return self._is_set_by_relevant_policies(
-            label, lambda lines: lines.is_replaced(column, classes, self._copies)
+            label, lambda settings: settings.is_replaced(column, classes, self._copies)
         )
 
-    def apply_to_declared_columns(self, followed: InheritedClasses) -> InheritedClasses:
+    def apply_to_declared_columns(self, inherited_classes: InheritedClasses) -> InheritedClasses:
         """Rules do not see the classes of a plain column. They see those of a replaced one, to find it by them."""
         listed = get_listed_column_classes(self._governance, self._group.asset)
-        judged, recorded, stopping = (dict[str, tuple[Label, ...]]() for _ in range(3))
+        evaluated, recorded, stopping = (dict[str, tuple[Label, ...]]() for _ in range(3))
         for column in self._group.columns:
             labels = [
                 label
-                for label in followed.columns.get(column, ())
+                for label in inherited_classes.columns.get(column, ())
                 if not self._is_declared_plain(column, label)
             ]
             with_listed = {
@@ -102,20 +114,22 @@ class _ExportSettings:
                 *(label for label, keys in listed.items() if compute_column_key(column) in keys),
             }
             classes = {name for name, _ in with_listed}
-            judged[column] = tuple(labels)
+            evaluated[column] = tuple(labels)
             recorded[column] = tuple(label for label in labels if not self._is_masked(column, label, classes))
-            lists = (lines for lines in self._all if not lines.export.any_column)
-            if not all(lines.allows_classified_column(column, classes, self._copies) for lines in lists):
+            allowlists = (settings for settings in self._settings if not settings.export.any_column)
+            if not all(
+                settings.allows_classified_column(column, classes, self._copies) for settings in allowlists
+            ):
                 stopping[column] = tuple(sorted(label for label in with_listed if label[0] == PERSONAL))
-        return InheritedClasses(columns=judged, recorded=recorded, stopping=stopping)
+        return InheritedClasses(columns=evaluated, recorded=recorded, withheld_labels=stopping)
 
-    def apply_to_undeclared_columns(self, followed: InheritedClasses) -> InheritedClasses:
+    def apply_to_undeclared_columns(self, inherited_classes: InheritedClasses) -> InheritedClasses:
         """A state may merge the labels of one class. So a name is exempt from all of them, or from none."""
         by_class = defaultdict[str, list[Label]](list)
-        for label in followed.classed:
+        for label in inherited_classes.keys_by_label:
             by_class[label[0]].append(label)
-        classed = {label: set(keys) for label, keys in followed.classed.items()}
-        exports = (lines.export for lines in self._all if lines.export.any_column)
+        keys_by_label = {label: set(keys) for label, keys in inherited_classes.keys_by_label.items()}
+        exports = (settings.export for settings in self._settings if settings.export.any_column)
         for column in {name for export in exports for name in (*export.plain, *export.replaced)}:
             for labels in by_class.values():
                 if all(
@@ -123,5 +137,5 @@ class _ExportSettings:
                     for label in labels
                 ):
                     for label in labels:
-                        classed[label].add(compute_exemption_key(self._group.asset, column))
-        return InheritedClasses(classed=classed)
+                        keys_by_label[label].add(compute_exemption_key(self._group.asset, column))
+        return InheritedClasses(keys_by_label=keys_by_label)

@@ -38,16 +38,16 @@ from comity.protocol.decision_inputs.column_classes import (
     list_name_and_wildcard_keys,
 )
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.limits import COLUMN_CLASSES_BYTES_MAX, TERMS_MAX, VOTE_BYTES_MAX
+from comity.protocol.limits import COLUMN_CLASSES_BYTES_MAX, STATE_ENTRIES_MAX, VOTE_BYTES_MAX
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.verified import AnyRecord
 
-EVERY: Final = b""
+ALL_COLUMNS_KEY: Final = b""
 """Among the keys of a class: every column has the class. No name has this key."""
-LISTING_KEYS: Final = 32
+INLINE_LISTING_KEYS_MAX: Final = 32
 """A listing stands for more keys than these. Fewer keys take no more room than its digest and origin."""
-LISTINGS_KEPT_MAX: Final = 1_024
+CACHED_LISTINGS_MAX: Final = 1_024
 """Entries of policies whose keys are cached: as many as one policy has."""
 
 Label: TypeAlias = tuple[str, str]
@@ -60,29 +60,33 @@ ColumnsByLabel: TypeAlias = defaultdict[Label, set[bytes]]
 class InheritedClasses:
     """The classes that the columns of one output have beyond those that the policies list under their exact names."""
 
-    classed: Mapping[Label, set[bytes]] = field(default_factory=dict[Label, set[bytes]])
+    keys_by_label: Mapping[Label, set[bytes]] = field(default_factory=dict[Label, set[bytes]])
     columns: Mapping[str, tuple[Label, ...]] = field(default_factory=dict[str, tuple[Label, ...]])
     """The labels of each declared column that has some. If no column is declared, `classed` has the labels."""
     recorded: Mapping[str, tuple[Label, ...]] | None = None
     """The labels that the state gives to each permitted column, if an export's lines end some of `columns`."""
-    stopping: Mapping[str, tuple[Label, ...]] = field(default_factory=dict[str, tuple[Label, ...]])
+    withheld_labels: Mapping[str, tuple[Label, ...]] = field(default_factory=dict[str, tuple[Label, ...]])
     """The personal labels for which an export withholds a listed column. With them, a step can say why."""
 
-    def build_undeclared_column_facts(self, needed: frozenset[str]) -> tuple[ColumnFacts, ...]:
+    def build_undeclared_column_facts(self, purpose_columns: frozenset[str]) -> tuple[ColumnFacts, ...]:
         """The kinds of classed columns of an output that declares none. `needed` are the purpose's columns."""
-        named = {compute_column_key(name) for name in needed} if self.classed else set[bytes]()
+        purpose_keys = (
+            {compute_column_key(name) for name in purpose_columns} if self.keys_by_label else set[bytes]()
+        )
         return tuple(
-            ColumnFacts("", named=is_named, inherited_classes=(label,))
-            for label, keys in sorted(self.classed.items())
-            for is_named in ((False, True) if EVERY in keys else sorted({key in named for key in keys}))
+            ColumnFacts("", named=is_purpose_column, inherited_classes=(label,))
+            for label, keys in sorted(self.keys_by_label.items())
+            for is_purpose_column in (
+                (False, True) if ALL_COLUMNS_KEY in keys else sorted({key in purpose_keys for key in keys})
+            )
         )
 
 
 def propagate_column_classes(
-    case: EvaluationContext,
+    context: EvaluationContext,
     group: PartitionGroup,
     sources: Sequence[SourceVersion],
-    relied: Mapping[bytes, AnyRecord],
+    dependency_records: Mapping[bytes, AnyRecord],
 ) -> InheritedClasses:
     """The classes that follow into an output, and those that its own definition adds. None before the third edition.
 
@@ -90,46 +94,57 @@ def propagate_column_classes(
     its owners have released this output. A declared column loses a class if each policy that may have given it lists
     it.
     """
-    governance = case.governance
+    governance = context.governance
     if governance.edition < Edition.THIRD:
         return InheritedClasses()
-    held = find_applicable_transitions(
-        group.asset, case.intent.body.purpose, relied, governance.epoch, case.ask.body.t
+    transitions = find_applicable_transitions(
+        group.asset,
+        context.intent.body.purpose,
+        dependency_records,
+        governance.epoch,
+        context.vote_request.body.t,
     )
-    released = {record.member for record in held if record.body.type == "release"}
+    released = {record.member for record in transitions if record.body.type == "release"}
     is_without_columns = group.listed and not group.columns
-    own: ColumnsByLabel = (
+    output_patterns: ColumnsByLabel = (
         defaultdict(set) if is_without_columns else get_pattern_column_classes(governance, group.asset)
     )
     unreleased = [source for source in sources if not released.issuperset(source.state.owners)]
-    carried = collect_input_column_classes(governance, unreleased, relied, own)
-    _merge_labels_into(carried, own)
-    made_from = defaultdict[bytes, set[bytes]](set)
-    stated: ColumnsByLabel = defaultdict(set)
+    input_labels = collect_input_column_classes(governance, unreleased, dependency_records, output_patterns)
+    _merge_labels_into(input_labels, output_patterns)
+    source_keys = defaultdict[bytes, set[bytes]](set)
+    noted_labels: ColumnsByLabel = defaultdict(set)
     for note in group.column_notes:
-        made_from[compute_column_key(note.name)].update(
+        source_keys[compute_column_key(note.name)].update(
             *(_get_inheritance_keys(governance, column) for column in note.sources)
         )
         for name in set(note.classes) - {PLAIN}:
-            stated[name, group.asset].add(compute_column_key(note.name))
+            noted_labels[name, group.asset].add(compute_column_key(note.name))
     if group.columns:
         return InheritedClasses(
-            columns=_compute_declared_column_labels(governance, group, carried, made_from, stated)
+            columns=_compute_declared_column_labels(
+                governance, group, input_labels, source_keys, noted_labels
+            )
         )
-    labels = _group_labels_by_key(carried)
-    for key, read in made_from.items():
-        for label in {label for origin in (EVERY, *read) for label in labels[origin]}:
-            carried[label].add(key)
+    labels = _group_labels_by_key(input_labels)
+    for key, origin_keys in source_keys.items():
+        for label in {label for origin in (ALL_COLUMNS_KEY, *origin_keys) for label in labels[origin]}:
+            input_labels[label].add(key)
     # A state may merge the labels of one class. So a name is exempt only if nothing else gives it that class.
-    others = [*stated.items(), *((label, keys) for label, keys in carried.items() if label not in own)]
+    others = [
+        *noted_labels.items(),
+        *((label, keys) for label, keys in input_labels.items() if label not in output_patterns),
+    ]
     for name in list_exempt_columns(governance, group.asset):
         classes = {
-            label[0] for label, keys in others if not keys.isdisjoint({EVERY, *compute_matching_keys(name)})
+            label[0]
+            for label, keys in others
+            if not keys.isdisjoint({ALL_COLUMNS_KEY, *compute_matching_keys(name)})
         }
-        for label in (label for label in own if label[0] not in classes):
-            carried[label].add(compute_exemption_key(group.asset, name))
-    _merge_labels_into(carried, stated)
-    return InheritedClasses(classed=carried)
+        for label in (label for label in output_patterns if label[0] not in classes):
+            input_labels[label].add(compute_exemption_key(group.asset, name))
+    _merge_labels_into(input_labels, noted_labels)
+    return InheritedClasses(keys_by_label=input_labels)
 
 
 def list_exempt_columns(governance: Governance, asset: str) -> list[str]:
@@ -138,7 +153,7 @@ def list_exempt_columns(governance: Governance, asset: str) -> list[str]:
         return []
     rules = (
         bundle.find_asset_rule(asset)
-        for bundle in governance.bundles
+        for bundle in governance.policies
         if _group_pattern_keys_by_class(bundle, asset)
     )
     plain = [{c.name for c in rule.column_classes if c.column_class == PLAIN} for rule in rules if rule]
@@ -157,9 +172,9 @@ def _get_inheritance_keys(governance: Governance, name: str) -> frozenset[bytes]
 def _compute_declared_column_labels(
     governance: Governance,
     group: PartitionGroup,
-    carried: ColumnsByLabel,
-    made_from: Mapping[bytes, set[bytes]],
-    stated: ColumnsByLabel,
+    input_labels: ColumnsByLabel,
+    source_keys: Mapping[bytes, set[bytes]],
+    noted_labels: ColumnsByLabel,
 ) -> dict[str, tuple[Label, ...]]:
     """The labels that each declared column inherits, by its name or its sources, and those that the intent states.
 
@@ -168,44 +183,50 @@ def _compute_declared_column_labels(
     column escapes the asset's own `column_classes` if all policies that have some call it plain there.
     """
     own_listing = get_listed_column_classes(governance, group.asset)
-    if not (carried or stated or own_listing):
+    if not (input_labels or noted_labels or own_listing):
         return {}
-    rules = [bundle.find_asset_rule(group.asset) for bundle in governance.bundles]
+    rules = [bundle.find_asset_rule(group.asset) for bundle in governance.policies]
     listed = [{column.name for column in rule.columns} if rule is not None else set[str]() for rule in rules]
     # One policy does not lower a class that another policy has given.
-    givers = {
+    assigning_listings = {
         label: [
             names
-            for names, b in zip(listed, governance.bundles, strict=True)
+            for names, b in zip(listed, governance.policies, strict=True)
             if may_have_assigned_class(b, label)
         ]
-        for label in carried
+        for label in input_labels
     }
-    inherited, added, in_other_case = (
-        _group_labels_by_key(carried),
-        _group_labels_by_key(stated),
+    inherited, added, case_insensitive_labels = (
+        _group_labels_by_key(input_labels),
+        _group_labels_by_key(noted_labels),
         _group_labels_by_key(own_listing),
     )
     by_column: dict[str, tuple[Label, ...]] = {}
     exempt = set(map(compute_column_key, list_exempt_columns(governance, group.asset)))
-    of_naming = get_pattern_column_classes(governance, group.asset)
+    pattern_labels = get_pattern_column_classes(governance, group.asset)
     for name in group.columns:
-        key, named = compute_column_key(name), _get_inheritance_keys(governance, name)
-        labels = {label for origin in (EVERY, *named, *made_from.get(key, ())) for label in inherited[origin]}
+        key, inheritance_keys = compute_column_key(name), _get_inheritance_keys(governance, name)
+        labels = {
+            label
+            for origin in (ALL_COLUMNS_KEY, *inheritance_keys, *source_keys.get(key, ()))
+            for label in inherited[origin]
+        }
         if key in exempt:
-            labels.difference_update(of_naming)
+            labels.difference_update(pattern_labels)
         if any(name in names for names in listed):
-            labels = {label for label in labels if any(name not in names for names in givers[label])}
+            labels = {
+                label for label in labels if any(name not in names for names in assigning_listings[label])
+            }
         else:
-            labels.update(in_other_case[key])
+            labels.update(case_insensitive_labels[key])
         if labels := labels.union(added[key]):
             by_column[name] = tuple(sorted(labels))
     return by_column
 
 
-def _group_labels_by_key(classed: ColumnsByLabel) -> defaultdict[bytes, list[Label]]:
+def _group_labels_by_key(keys_by_label: ColumnsByLabel) -> defaultdict[bytes, list[Label]]:
     labels = defaultdict[bytes, list[Label]](list)
-    for label, keys in classed.items():
+    for label, keys in keys_by_label.items():
         for key in keys:
             labels[key].append(label)
     return labels
@@ -227,17 +248,17 @@ def find_plain_column_keys(governance: Governance, asset: str, label: Label) -> 
         columns = rule.list_column_classes() if rule else ()
         return {compute_column_key(column.name) for column in columns if column.column_class == PLAIN}
 
-    named = set[bytes]().union(*map(get_plain_keys, governance.bundles))
-    return named.intersection(
-        *(get_plain_keys(bundle) for bundle in governance.bundles if may_have_assigned_class(bundle, label))
+    plain = set[bytes]().union(*map(get_plain_keys, governance.policies))
+    return plain.intersection(
+        *(get_plain_keys(bundle) for bundle in governance.policies if may_have_assigned_class(bundle, label))
     )
 
 
 def collect_input_column_classes(
     governance: Governance,
     sources: Iterable[SourceVersion],
-    relied: Mapping[bytes, AnyRecord],
-    own: Mapping[Label, set[bytes]] | None = None,
+    dependency_records: Mapping[bytes, AnyRecord],
+    output_patterns: Mapping[Label, set[bytes]] | None = None,
 ) -> ColumnsByLabel:
     """The classes of the columns that the inputs have.
 
@@ -248,35 +269,41 @@ def collect_input_column_classes(
         own: the naming of the output. The columns of inputs that it matches get its labels under their own keys, so
             that a state says which of them a wildcard has withheld.
     """
-    carried: ColumnsByLabel = defaultdict(set)
+    input_labels: ColumnsByLabel = defaultdict(set)
     seen: set[object] = set()
     is_fifth = governance.edition >= Edition.FIFTH
     for source in sources:
         version = source.actuation.body if isinstance(source, VerifiedInput) else None
-        work = version and (version.permit, version.asset, version.content.columns)
-        kind = (source.state.column_classes, work)
-        if kind in seen and version is not None:
+        version_key = version and (version.permit, version.asset, version.content.columns)
+        source_key = (source.state.column_classes, version_key)
+        if source_key in seen and version is not None:
             continue
-        seen.add(kind)
-        classed = unpack_column_classes(governance, source.state.column_classes)
+        seen.add(source_key)
+        keys_by_label = unpack_column_classes(governance, source.state.column_classes)
         if isinstance(source, ParentOutput):
-            gone = get_withheld_classes(source.outcome.obligations)
-            classed = defaultdict(set, {k: keys for k, keys in classed.items() if k[0] not in gone})
+            withheld_classes = get_withheld_classes(source.outcome.obligations)
+            keys_by_label = defaultdict(
+                set, {k: keys for k, keys in keys_by_label.items() if k[0] not in withheld_classes}
+            )
         elif isinstance(source, CrossingSource):
             _merge_labels_into(
-                classed, get_policy_column_classes(governance, source.asset) if source.is_named else {}
+                keys_by_label, get_policy_column_classes(governance, source.asset) if source.is_named else {}
             )
-        elif version is not None and version.permit in relied:
+        elif version is not None and version.permit in dependency_records:
             # The version may be older than the entry of its asset, or than this edition.
-            _merge_labels_into(classed, get_listed_column_classes(governance, version.asset))
-            named = get_pattern_column_classes(governance, version.asset)
-            declared = _get_permitted_columns(version, relied) if classed or named or own else set[str]()
+            _merge_labels_into(keys_by_label, get_listed_column_classes(governance, version.asset))
+            pattern_labels = get_pattern_column_classes(governance, version.asset)
+            declared = (
+                _get_permitted_columns(version, dependency_records)
+                if keys_by_label or pattern_labels or output_patterns
+                else set[str]()
+            )
             names = declared or version.content.columns
-            if classed and names:
-                has = {compute_column_key(name) for name in names}
+            if keys_by_label and names:
+                present_keys = {compute_column_key(name) for name in names}
                 # The state of declared columns has judged each by its own name already.
                 is_open = not declared and governance.edition >= Edition.FOURTH
-                renamed = (
+                keys_by_column = (
                     {compute_column_key(name): compute_matching_keys(name) for name in names}
                     if is_open
                     else {}
@@ -286,21 +313,35 @@ def collect_input_column_classes(
                     for name in names
                     if is_fifth
                 }
-                for keys in classed.values():
+                for keys in keys_by_label.values():
                     exempt = {exempting[key] for key in keys & exempting.keys()}
-                    keys.update([key for key, before in renamed.items() if not keys.isdisjoint(before)])
-                    keys.update(has if EVERY in keys else ())
-                    keys.intersection_update(has - exempt)
+                    keys.update(
+                        [
+                            key
+                            for key, matching_keys in keys_by_column.items()
+                            if not keys.isdisjoint(matching_keys)
+                        ]
+                    )
+                    keys.update(present_keys if ALL_COLUMNS_KEY in keys else ())
+                    keys.intersection_update(present_keys - exempt)
             _merge_labels_into(
-                classed, _match_column_patterns(governance, named, names, version.asset) if names else named
+                keys_by_label,
+                _match_column_patterns(governance, pattern_labels, names, version.asset)
+                if names
+                else pattern_labels,
             )
-            _merge_labels_into(classed, _match_column_patterns(governance, own or {}, names))
-        _merge_labels_into(carried, classed)
-    return carried
+            _merge_labels_into(
+                keys_by_label, _match_column_patterns(governance, output_patterns or {}, names)
+            )
+        _merge_labels_into(input_labels, keys_by_label)
+    return input_labels
 
 
 def _match_column_patterns(
-    governance: Governance, named: Mapping[Label, set[bytes]], names: Collection[str], asset: str = ""
+    governance: Governance,
+    pattern_labels: Mapping[Label, set[bytes]],
+    names: Collection[str],
+    asset: str = "",
 ) -> dict[Label, set[bytes]]:
     """The keys of those of some columns that a naming matches.
 
@@ -308,24 +349,35 @@ def _match_column_patterns(
         asset: if it is given, a column is left out if all policies that name columns of this asset list it,
             or exempt it.
     """
-    naming_it = (b for b in governance.bundles if named and asset and _group_pattern_keys_by_class(b, asset))
-    listed = [{entry.name for entry in rule.columns} for b in naming_it if (rule := b.find_asset_rule(asset))]
-    lowered = listed[0].intersection(*listed) if listed else set[str]()
-    exempt = set(map(compute_column_key, list_exempt_columns(governance, asset) if named and asset else ()))
+    pattern_policies = (
+        b for b in governance.policies if pattern_labels and asset and _group_pattern_keys_by_class(b, asset)
+    )
+    listed = [
+        {entry.name for entry in rule.columns} for b in pattern_policies if (rule := b.find_asset_rule(asset))
+    ]
+    listed_by_all = listed[0].intersection(*listed) if listed else set[str]()
+    exempt = set(
+        map(compute_column_key, list_exempt_columns(governance, asset) if pattern_labels and asset else ())
+    )
     return {
         label: {
             compute_column_key(name)
             for name in names
-            if name not in lowered and keys & compute_matching_keys(name)
+            if name not in listed_by_all and keys & compute_matching_keys(name)
         }
         - exempt
-        for label, keys in named.items()
+        for label, keys in pattern_labels.items()
     }
 
 
-def _get_permitted_columns(version: MaterializationRecord, relied: Mapping[bytes, AnyRecord]) -> set[str]:
+def _get_permitted_columns(
+    version: MaterializationRecord, dependency_records: Mapping[bytes, AnyRecord]
+) -> set[str]:
     """The declared columns of a version's asset that its permit allows. Empty if some of the versions declare none."""
-    intent, permit = relied[version.intent].as_type(Intent).body, relied[version.permit].as_type(Permit).body
+    intent, permit = (
+        dependency_records[version.intent].as_type(Intent).body,
+        dependency_records[version.permit].as_type(Permit).body,
+    )
     of_asset = [
         part for part in list_permitted_groups(intent, permit.claims) if part.group.asset == version.asset
     ]
@@ -334,24 +386,24 @@ def _get_permitted_columns(version: MaterializationRecord, relied: Mapping[bytes
     return {name for part in of_asset for name in part.list_allowed_columns()}
 
 
-def _merge_labels_into(classed: ColumnsByLabel, more: Mapping[Label, set[bytes]]) -> None:
+def _merge_labels_into(keys_by_label: ColumnsByLabel, more: Mapping[Label, set[bytes]]) -> None:
     for label, keys in more.items():
         if keys:
-            classed[label] |= keys
+            keys_by_label[label] |= keys
 
 
 def get_listed_column_classes(governance: Governance, asset: str) -> ColumnsByLabel:
     """The classes that the policies list for the columns of an asset."""
-    classed: ColumnsByLabel = defaultdict(set)
-    for bundle in governance.bundles:
+    keys_by_label: ColumnsByLabel = defaultdict(set)
+    for bundle in governance.policies:
         rule = bundle.find_asset_rule(asset)
         if rule is not None:
             for name, keys in _group_listed_keys_by_class(rule).items():
-                classed[name, asset] |= keys
-    return classed
+                keys_by_label[name, asset] |= keys
+    return keys_by_label
 
 
-@lru_cache(maxsize=LISTINGS_KEPT_MAX)
+@lru_cache(maxsize=CACHED_LISTINGS_MAX)
 def _group_listed_keys_by_class(rule: AssetRule) -> Mapping[str, set[bytes]]:
     by_class = defaultdict[str, set[bytes]](set)
     for column in rule.columns:
@@ -362,11 +414,11 @@ def _group_listed_keys_by_class(rule: AssetRule) -> Mapping[str, set[bytes]]:
 
 def get_pattern_column_classes(governance: Governance, asset: str) -> ColumnsByLabel:
     """The classes that `column_classes` give to an asset's columns. Some keys are those of wildcards."""
-    classed: ColumnsByLabel = defaultdict(set)
-    for bundle in governance.bundles:
+    keys_by_label: ColumnsByLabel = defaultdict(set)
+    for bundle in governance.policies:
         for name, keys in _group_pattern_keys_by_class(bundle, asset).items():
-            classed[name, asset] |= keys
-    return classed
+            keys_by_label[name, asset] |= keys
+    return keys_by_label
 
 
 def _group_pattern_keys_by_class(bundle: CompiledPolicy, asset: str) -> Mapping[str, set[bytes]]:
@@ -381,21 +433,21 @@ def _group_pattern_keys_by_class(bundle: CompiledPolicy, asset: str) -> Mapping[
 
 def get_policy_column_classes(governance: Governance, asset: str) -> ColumnsByLabel:
     """The listing and the naming of an asset together."""
-    classed = get_listed_column_classes(governance, asset)
-    _merge_labels_into(classed, get_pattern_column_classes(governance, asset))
-    return classed
+    keys_by_label = get_listed_column_classes(governance, asset)
+    _merge_labels_into(keys_by_label, get_pattern_column_classes(governance, asset))
+    return keys_by_label
 
 
 def unpack_column_classes(governance: Governance, entries: Iterable[ClassifiedColumns]) -> ColumnsByLabel:
     """The classes of a state. If the policies no longer have a listing that it names, every column has that class."""
-    classed: ColumnsByLabel = defaultdict(set)
+    keys_by_label: ColumnsByLabel = defaultdict(set)
     for entry in entries:
         label = (entry.column_class, entry.origin or "")
-        classed[label] |= entry.to_key_set() | ({EVERY} if entry.every else set())
+        keys_by_label[label] |= entry.to_key_set() | ({ALL_COLUMNS_KEY} if entry.every else set())
         if entry.listing is not None:
             keys = get_listed_column_classes(governance, label[1])[label] if label[1] else set[bytes]()
-            classed[label] |= keys if sha256(_join_keys(keys)) == entry.listing else {EVERY}
-    return classed
+            keys_by_label[label] |= keys if sha256(_join_keys(keys)) == entry.listing else {ALL_COLUMNS_KEY}
+    return keys_by_label
 
 
 def get_column_labels(
@@ -404,47 +456,63 @@ def get_column_labels(
     columns: Iterable[str],
     asset: str = "",
     *,
-    of: str = "",
+    state_asset: str = "",
 ) -> dict[str, tuple[Label, ...]]:
     """The labels that a state gives to each of some columns, and those of the naming of an asset if one is given.
 
     Args:
         of: the asset of the state, if its naming is not wanted. Without any asset, no column is exempt.
     """
-    stated = _group_labels_by_key(unpack_column_classes(governance, entries))
-    named = _group_labels_by_key(get_pattern_column_classes(governance, asset) if asset else defaultdict(set))
+    state_labels = _group_labels_by_key(unpack_column_classes(governance, entries))
+    pattern_labels = _group_labels_by_key(
+        get_pattern_column_classes(governance, asset) if asset else defaultdict(set)
+    )
     exempt = set(map(compute_column_key, list_exempt_columns(governance, asset) if asset else ()))
 
     def collect_labels(name: str) -> set[Label]:
-        keys = (EVERY, *list_name_and_wildcard_keys(name))
-        own = {label for key in keys for label in stated[key]}.difference(
-            stated[compute_exemption_key(asset or of, name)]
+        keys = (ALL_COLUMNS_KEY, *list_name_and_wildcard_keys(name))
+        column_labels = {label for key in keys for label in state_labels[key]}.difference(
+            state_labels[compute_exemption_key(asset or state_asset, name)]
         )
-        return own if compute_column_key(name) in exempt else own.union(*(named[key] for key in keys))
+        return (
+            column_labels
+            if compute_column_key(name) in exempt
+            else column_labels.union(*(pattern_labels[key] for key in keys))
+        )
 
-    return {name: tuple(sorted(collect_labels(name))) if stated or named else () for name in columns}
+    return {
+        name: tuple(sorted(collect_labels(name))) if state_labels or pattern_labels else ()
+        for name in columns
+    }
 
 
 def _build_output_class_entries(
-    case: EvaluationContext, group: PartitionGroup, followed: InheritedClasses, outcome: Outcome
+    context: EvaluationContext, group: PartitionGroup, inherited_classes: InheritedClasses, outcome: Outcome
 ) -> tuple[ClassifiedColumns, ...]:
     """The classes of an output's columns, for its state. Withheld declared ones have only `stopping` ones."""
-    governance = case.governance
-    kept = [group.columns[i] for i in convert_ranges_to_indices(outcome.extent.columns)]
-    classed = get_listed_column_classes(governance, group.asset)
-    for keys in classed.values():
-        keys.intersection_update(map(compute_column_key, kept))
-    _merge_labels_into(classed, followed.classed)
-    recorded = followed.columns if followed.recorded is None else followed.recorded
-    for name, labels in (*((name, recorded.get(name, ())) for name in kept), *followed.stopping.items()):
+    governance = context.governance
+    permitted_columns = [group.columns[i] for i in convert_ranges_to_indices(outcome.extent.columns)]
+    keys_by_label = get_listed_column_classes(governance, group.asset)
+    for keys in keys_by_label.values():
+        keys.intersection_update(map(compute_column_key, permitted_columns))
+    _merge_labels_into(keys_by_label, inherited_classes.keys_by_label)
+    recorded = inherited_classes.columns if inherited_classes.recorded is None else inherited_classes.recorded
+    for name, labels in (
+        *((name, recorded.get(name, ())) for name in permitted_columns),
+        *inherited_classes.withheld_labels.items(),
+    ):
         for label in labels:
-            classed[label].add(compute_column_key(name))
+            keys_by_label[label].add(compute_column_key(name))
     # Half of a vote is for the classes of columns. The outputs of an intent share it.
-    return pack_column_classes(governance, classed, VOTE_BYTES_MAX // 2 // len(case.intent.body.classes))
+    return pack_column_classes(
+        governance, keys_by_label, VOTE_BYTES_MAX // 2 // len(context.intent.body.classes)
+    )
 
 
 def pack_column_classes(
-    governance: Governance, classed: Mapping[Label, set[bytes]], share: int = COLUMN_CLASSES_BYTES_MAX
+    governance: Governance,
+    keys_by_label: Mapping[Label, set[bytes]],
+    budget_bytes: int = COLUMN_CLASSES_BYTES_MAX,
 ) -> tuple[ClassifiedColumns, ...]:
     """Classes in the form of a state. If they need too much room, they become less exact, and no column loses a class.
 
@@ -452,48 +520,53 @@ def pack_column_classes(
     If they then exceed a state's own limit, a digest replaces long lists of columns that a policy has. At last, the
     largest classes are given to every column.
     """
-    left = {label: keys for label, keys in classed.items() if keys}
-    entries = _build_state_entries(left, {})
-    if _fits_in_state(entries, min(share, COLUMN_CLASSES_BYTES_MAX)):
+    remaining = {label: keys for label, keys in keys_by_label.items() if keys}
+    entries = _build_state_entries(remaining, {})
+    if _fits_in_state(entries, min(budget_bytes, COLUMN_CLASSES_BYTES_MAX)):
         return entries
-    listed: dict[Label, bytes] = {}
-    for label in _sort_labels_by_size(left):
-        if _fits_in_state(_build_state_entries(_merge_labels_by_class(left, listed), listed)):
+    listing_digests: dict[Label, bytes] = {}
+    for label in _sort_labels_by_size(remaining):
+        if _fits_in_state(
+            _build_state_entries(_merge_labels_by_class(remaining, listing_digests), listing_digests)
+        ):
             break
-        known = get_listed_column_classes(governance, label[1])[label] if label[1] else set[bytes]()
-        if len(left[label] & known) > LISTING_KEYS:
-            listed[label], left[label] = sha256(_join_keys(known)), left[label] - known
-    left = _merge_labels_by_class(left, listed)
-    for label in _sort_labels_by_size(left):
-        if _fits_in_state(_build_state_entries(left, listed)):
+        listed_keys = get_listed_column_classes(governance, label[1])[label] if label[1] else set[bytes]()
+        if len(remaining[label] & listed_keys) > INLINE_LISTING_KEYS_MAX:
+            listing_digests[label], remaining[label] = (
+                sha256(_join_keys(listed_keys)),
+                remaining[label] - listed_keys,
+            )
+    remaining = _merge_labels_by_class(remaining, listing_digests)
+    for label in _sort_labels_by_size(remaining):
+        if _fits_in_state(_build_state_entries(remaining, listing_digests)):
             break
-        left[label] = {EVERY}
-    return _build_state_entries(left, listed)
+        remaining[label] = {ALL_COLUMNS_KEY}
+    return _build_state_entries(remaining, listing_digests)
 
 
-def _sort_labels_by_size(classed: Mapping[Label, set[bytes]]) -> list[Label]:
-    return sorted(classed, key=lambda label: (-len(classed[label]), label))[:TERMS_MAX]
+def _sort_labels_by_size(keys_by_label: Mapping[Label, set[bytes]]) -> list[Label]:
+    return sorted(keys_by_label, key=lambda label: (-len(keys_by_label[label]), label))[:STATE_ENTRIES_MAX]
 
 
 def _merge_labels_by_class(
-    classed: Mapping[Label, set[bytes]], listed: Mapping[Label, bytes]
+    keys_by_label: Mapping[Label, set[bytes]], listing_digests: Mapping[Label, bytes]
 ) -> dict[Label, set[bytes]]:
     """One label for each class, beside those with a listing. It keeps its origin if it has only one."""
-    origins = Counter(label[0] for label in classed if label not in listed)
+    origins = Counter(label[0] for label in keys_by_label if label not in listing_digests)
     merged: ColumnsByLabel = defaultdict(set)
-    for label, keys in classed.items():
-        merged[label if label in listed or origins[label[0]] == 1 else (label[0], "")] |= keys
+    for label, keys in keys_by_label.items():
+        merged[label if label in listing_digests or origins[label[0]] == 1 else (label[0], "")] |= keys
     return merged
 
 
 def _build_state_entries(
-    classed: Mapping[Label, set[bytes]], listed: Mapping[Label, bytes]
+    keys_by_label: Mapping[Label, set[bytes]], listing_digests: Mapping[Label, bytes]
 ) -> tuple[ClassifiedColumns, ...]:
     return tuple(
         ClassifiedColumns(name, origin or None, every=True)
-        if EVERY in keys
-        else ClassifiedColumns(name, origin or None, _join_keys(keys), listed.get((name, origin)))
-        for (name, origin), keys in sorted(classed.items())
+        if ALL_COLUMNS_KEY in keys
+        else ClassifiedColumns(name, origin or None, _join_keys(keys), listing_digests.get((name, origin)))
+        for (name, origin), keys in sorted(keys_by_label.items())
     )
 
 
@@ -501,19 +574,19 @@ def _join_keys(keys: Iterable[bytes]) -> bytes:
     return b"".join(sorted(keys))
 
 
-def _fits_in_state(entries: Sequence[ClassifiedColumns], room: int = COLUMN_CLASSES_BYTES_MAX) -> bool:
-    return len(entries) <= TERMS_MAX and sum(len(encode(entry)) for entry in entries) <= room
+def _fits_in_state(entries: Sequence[ClassifiedColumns], bytes_max: int = COLUMN_CLASSES_BYTES_MAX) -> bool:
+    return len(entries) <= STATE_ENTRIES_MAX and sum(len(encode(entry)) for entry in entries) <= bytes_max
 
 
 def compute_classes_to_record(
-    case: EvaluationContext, group: PartitionGroup, followed: InheritedClasses, outcome: Outcome
+    context: EvaluationContext, group: PartitionGroup, inherited_classes: InheritedClasses, outcome: Outcome
 ) -> tuple[tuple[ClassifiedColumns, ...], Finding | None]:
     """The classes for the state of an output, and a refusal if a state cannot hold what the outcome needs."""
-    if case.governance.edition < Edition.THIRD:
+    if context.governance.edition < Edition.THIRD:
         return (), None
-    entries = _build_output_class_entries(case, group, followed, outcome)
+    entries = _build_output_class_entries(context, group, inherited_classes, outcome)
     if not _fits_in_state(entries):
-        return (), refuse("classes_many", classes_max=TERMS_MAX)
+        return (), refuse("classes_many", classes_max=STATE_ENTRIES_MAX)
     withheld = get_withheld_classes(outcome.obligations)
     if any(entry.column_class in withheld and (entry.every or entry.listing) for entry in entries):
         # Nobody could tell from the state which columns the output must not have.

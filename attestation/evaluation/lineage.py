@@ -38,7 +38,7 @@ from comity.protocol.bodies.execution import (
 )
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.bodies.outcome import Need, Obligation, Outcome, merge_reasons
-from comity.protocol.decision_inputs.editions import BOUNDS, Edition
+from comity.protocol.decision_inputs.editions import EDITION_LIMITS, Edition
 from comity.protocol.decision_inputs.evidence import encode_output_statement
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.errors import LocalProtocolError
@@ -79,27 +79,27 @@ class PermitCheckCache:
     """Checks permits against a fixed set of records, each permit once: it may cover thousands of versions."""
 
     def __init__(self, held: DependencyRecords) -> None:
-        self.held = held
-        self._found: dict[tuple[bytes, bytes], Finding | None] = {}
+        self.records = held
+        self._results: dict[tuple[bytes, bytes], Finding | None] = {}
 
     def check_permit(
         self,
         permit: VerifiedRecord[Permit],
         intent: VerifiedRecord[Intent],
-        held: Mapping[bytes, AnyRecord],
+        records: Mapping[bytes, AnyRecord],
         epoch: EpochState,
     ) -> Finding | None:
-        """As `permit_problem`. The permit names its epoch."""
-        if held is not self.held:
+        """As `find_permit_problem`. The permit names its epoch."""
+        if records is not self.records:
             raise LocalProtocolError("the certificate cache was built for a different set of records")
-        which = (permit.id, intent.id)
-        if which not in self._found:
-            self._found[which] = find_permit_problem(permit, intent, held, epoch)
-        return self._found[which]
+        cache_key = (permit.id, intent.id)
+        if cache_key not in self._results:
+            self._results[cache_key] = find_permit_problem(permit, intent, records, epoch)
+        return self._results[cache_key]
 
 
 def verify_input(
-    actuation_id: bytes, certificates: PermitCheckCache, epochs: Epochs, edition: Edition
+    materialization_id: bytes, permit_cache: PermitCheckCache, epochs: Epochs, edition: Edition
 ) -> VerifiedInput | Finding:
     """Check one input through the records that an ask relies on.
 
@@ -107,52 +107,59 @@ def verify_input(
     permit, it is refused.
     It is also refused if its permit lacks valid votes, or was given too long after the next epoch was drafted.
     """
-    relied = certificates.held
-    actuation = relied.get(actuation_id)
-    if actuation is None:
+    dependency_records = permit_cache.records
+    materialization = dependency_records.get(materialization_id)
+    if materialization is None:
         return defer(
-            "lineage_missing", Need(code="record", parameters={"id": shorten_record_id(actuation_id)})
+            "lineage_missing", Need(code="record", parameters={"id": shorten_record_id(materialization_id)})
         )
-    state = actuation.header.governance
+    state = materialization.header.governance
     if (
-        not has_body_type(actuation, MaterializationRecord)
+        not has_body_type(materialization, MaterializationRecord)
         or state is None
-        or actuation.header.outcome != "promoted"
+        or materialization.header.outcome != "promoted"
     ):
         return refuse(
-            "input_not_promoted", id=shorten_record_id(actuation_id), **build_version_parameters(actuation)
+            "input_not_promoted",
+            id=shorten_record_id(materialization_id),
+            **build_version_parameters(materialization),
         )
-    body = actuation.body
-    for wanted in (body.permit, body.intent, body.start):
-        if wanted not in relied:
-            need = Need(code="record", parameters={"id": shorten_record_id(wanted)})
-            return defer("lineage_missing", need, **build_version_parameters(actuation))
+    body = materialization.body
+    for required_id in (body.permit, body.intent, body.start):
+        if required_id not in dependency_records:
+            need = Need(code="record", parameters={"id": shorten_record_id(required_id)})
+            return defer("lineage_missing", need, **build_version_parameters(materialization))
 
     def check_permit_is_usable(
         permit: VerifiedRecord[Permit],
         intent: VerifiedRecord[Intent],
-        held: DependencyRecords,
+        records: DependencyRecords,
         epoch: EpochState,
     ) -> Finding | None:
-        problem = certificates.check_permit(permit, intent, held, epoch)
-        late_s = BOUNDS[edition].late_s
+        problem = permit_cache.check_permit(permit, intent, records, epoch)
+        late_s = EDITION_LIMITS[edition].late_s
         if problem is None and is_superseded(permit.body, find_next_epoch(epoch, epochs), late_s):
             return refuse("permit_superseded", id=shorten_record_id(permit.id))
         return problem
 
     problem = find_materialization_problem(
-        actuation, relied[body.permit], relied[body.intent], relied, epochs, check_permit_is_usable
+        materialization,
+        dependency_records[body.permit],
+        dependency_records[body.intent],
+        dependency_records,
+        epochs,
+        check_permit_is_usable,
     )
-    return problem or VerifiedInput(actuation, state)
+    return problem or VerifiedInput(materialization, state)
 
 
 def find_materialization_problem(
-    actuation: VerifiedRecord[MaterializationRecord],
+    materialization: VerifiedRecord[MaterializationRecord],
     permit: AnyRecord,
     intent: AnyRecord,
-    held: Mapping[bytes, AnyRecord],
+    records: Mapping[bytes, AnyRecord],
     epochs: Epochs,
-    certificate_problem: PermitChecker = find_permit_problem,
+    check_permit: PermitChecker = find_permit_problem,
 ) -> Finding | None:
     """Why an actuation is not what a sound permit allowed, or None.
 
@@ -160,43 +167,48 @@ def find_materialization_problem(
     permitted slot, with allowed columns and inputs, the claim's state, and the signature of an attested context.
 
     Args:
-        certificate_problem: `permit_problem`, or a function that asks more, or remembers its answers.
+        certificate_problem: `find_permit_problem`, or a function that asks more, or remembers its answers.
     """
     if not has_body_type(permit, Permit) or not has_body_type(intent, Intent):
-        return refuse("lineage_wrong", asset=actuation.body.asset)
+        return refuse("lineage_wrong", asset=materialization.body.asset)
     epoch = epochs.get(permit.body.epoch)
     if epoch is None:
-        return refuse("epoch_unknown", asset=actuation.body.asset)
-    if actuation.header.coalition != epoch.coalition:
-        return refuse("lineage_foreign", asset=actuation.body.asset)
-    problem = certificate_problem(permit, intent, held, epoch)
+        return refuse("epoch_unknown", asset=materialization.body.asset)
+    if materialization.header.coalition != epoch.coalition:
+        return refuse("lineage_foreign", asset=materialization.body.asset)
+    problem = check_permit(permit, intent, records, epoch)
     if problem is not None:
         return problem
-    problem = _find_start_problem(actuation, permit, intent.body, held)
+    problem = _find_start_problem(materialization, permit, intent.body, records)
     if problem is not None:
         return problem
-    permitted = match_permitted_partition(actuation.body, intent.body, permit.body)
-    if permitted is None or actuation.member != intent.member:
-        return refuse("not_permitted", asset=actuation.body.asset)
-    return _find_content_problem(actuation, permitted, held)
+    permitted = match_permitted_partition(materialization.body, intent.body, permit.body)
+    if permitted is None or materialization.member != intent.member:
+        return refuse("not_permitted", asset=materialization.body.asset)
+    return _find_content_problem(materialization, permitted, records)
 
 
 def _find_start_problem(
-    actuation: VerifiedRecord[MaterializationRecord],
+    materialization: VerifiedRecord[MaterializationRecord],
     permit: VerifiedRecord[Permit],
     intent: Intent,
-    held: DependencyRecords,
+    records: DependencyRecords,
 ) -> Finding | None:
     """Why an actuation's start does not carry it, or None: same work, under the permit, before its end."""
-    body = actuation.body
-    start = held.get(body.start)
+    body = materialization.body
+    start = records.get(body.start)
     if start is None:
         return refuse("start_missing", asset=body.asset)
-    work = start.body
-    if not isinstance(work, Start) or start.member != actuation.member:
+    start_body = start.body
+    if not isinstance(start_body, Start) or start.member != materialization.member:
         return refuse("start_foreign", asset=body.asset)
-    same = (body.permit, body.intent, body.asset, body.attempt)
-    if (work.permit, work.intent, work.asset, work.attempt) != same or not work.covers(body.partition):
+    expected = (body.permit, body.intent, body.asset, body.attempt)
+    if (
+        start_body.permit,
+        start_body.intent,
+        start_body.asset,
+        start_body.attempt,
+    ) != expected or not start_body.covers(body.partition):
         return refuse("start_foreign", asset=body.asset)
     if start.header.at >= permit.body.expires:
         return refuse("permit_expired", asset=body.asset)
@@ -219,28 +231,31 @@ def _is_parent_version(
 
 
 def _find_content_problem(
-    actuation: VerifiedRecord[MaterializationRecord],
+    materialization: VerifiedRecord[MaterializationRecord],
     permitted: PermittedPartition,
-    held: Mapping[bytes, AnyRecord],
+    records: Mapping[bytes, AnyRecord],
 ) -> Finding | None:
     """Why the content, inputs or governance state of an actuation differ from what the claim allows, or None.
 
     An input that the intent does not list must be a promoted version of a parent class, under the same permit. A
     signature is needed only if the claim names a context key.
     """
-    body, group, claim = actuation.body, permitted.group, permitted.claim
-    if beyond := permitted.find_disallowed_columns(body.content.columns):
-        return refuse("column_not_permitted", asset=body.asset, column=beyond[0])
-    others = set(body.inputs).difference(group.inputs)
-    if others:
-        others -= group.collect_input_ids()
-    if any(not _is_parent_version(held.get(other), actuation, permitted.intent, group) for other in others):
+    body, group, claim = materialization.body, permitted.group, permitted.claim
+    if extra_columns := permitted.find_disallowed_columns(body.content.columns):
+        return refuse("column_not_permitted", asset=body.asset, column=extra_columns[0])
+    unlisted_inputs = set(body.inputs).difference(group.inputs)
+    if unlisted_inputs:
+        unlisted_inputs -= group.collect_input_ids()
+    if any(
+        not _is_parent_version(records.get(input_id), materialization, permitted.intent, group)
+        for input_id in unlisted_inputs
+    ):
         return refuse("lineage_wrong", asset=body.asset)
-    if actuation.header.governance != compute_output_state(claim):
+    if materialization.header.governance != compute_output_state(claim):
         return refuse("governance_state_wrong", asset=body.asset)
-    if actuation.header.realm != claim.state.realm:
+    if materialization.header.realm != claim.state.realm:
         return refuse("governance_state_wrong", asset=body.asset)
-    if actuation.header.outcome == "promoted" and lacks_output_signature(body, claim):
+    if materialization.header.outcome == "promoted" and lacks_output_signature(body, claim):
         return refuse("output_unsigned", asset=body.asset)
     return None
 

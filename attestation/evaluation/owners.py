@@ -35,12 +35,12 @@ def find_trust_downgrades(
 ) -> list[Finding]:
     """Defer an output with a lower trust tier than an input, unless every owner of the input allowed that."""
     findings: list[Finding] = []
-    allowing = {r.member for r in transitions if r.body.type == "trust" and r.body.tier_to <= tier}
+    consenting_owners = {r.member for r in transitions if r.body.type == "trust" and r.body.tier_to <= tier}
     for version in inputs:
         if version.state.tier <= tier:
             continue
         for owner in version.state.owners:
-            if owner in allowing:
+            if owner in consenting_owners:
                 continue
             need = Need(code="transition", parameters={"member": owner, "type": "trust", "tier": tier})
             source = version.asset
@@ -53,12 +53,12 @@ def find_trust_downgrades(
 
 
 def find_applicable_transitions(
-    asset: str, purpose: str, relied: DependencyRecords, epoch: EpochState, t: int
+    asset: str, purpose: str, dependency_records: DependencyRecords, epoch: EpochState, t: int
 ) -> tuple[VerifiedRecord[Transition], ...]:
     """The transitions named in the ask that hold for one output at t."""
     return tuple(
         record
-        for record in filter_by_body_type(Transition, map(relied.get, sorted(relied)))
+        for record in filter_by_body_type(Transition, map(dependency_records.get, sorted(dependency_records)))
         if record.header.key in epoch.get_organization_key_ids(record.member)
         and record.body.not_before <= t < record.body.not_after
         and matches_pattern(record.body.asset, asset)
@@ -81,15 +81,15 @@ def was_member(epochs: Iterable[EpochState], organization: str) -> bool:
 
 
 def find_latest_owner_policies(
-    relied: DependencyRecords, epoch: EpochState
+    dependency_records: DependencyRecords, epoch: EpochState
 ) -> dict[str, VerifiedRecord[OwnerPolicy]]:
     """The newest owner policy of each member among the records named."""
     newest: dict[str, VerifiedRecord[OwnerPolicy]] = {}
-    for record in filter_by_body_type(OwnerPolicy, map(relied.get, sorted(relied))):
+    for record in filter_by_body_type(OwnerPolicy, map(dependency_records.get, sorted(dependency_records))):
         if record.header.key not in epoch.get_organization_key_ids(record.member):
             continue
-        held = newest.get(record.member)
-        if held is None or record.header.number > held.header.number:
+        current = newest.get(record.member)
+        if current is None or record.header.number > current.header.number:
             newest[record.member] = record
     return newest
 
@@ -110,12 +110,12 @@ def list_required_owners(
     inputs: Iterable[SourceVersion], policies: Mapping[str, VerifiedRecord[OwnerPolicy]], t: int
 ) -> tuple[str, ...]:
     """The owners of the inputs whose supporting vote a permit needs."""
-    live: set[str] = set()
+    required_owners: set[str] = set()
     for source in inputs:
         for owner in source.state.owners:
             policy = policies.get(owner)
             if is_owner_vote_required(
                 policy.body if policy is not None else None, source.state.data_classes, t
             ):
-                live.add(owner)
-    return tuple(sorted(live))
+                required_owners.add(owner)
+    return tuple(sorted(required_owners))

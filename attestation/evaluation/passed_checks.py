@@ -17,14 +17,14 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 ASSET_CHECK: Final = "asset_check"
 """The claim of an observation with the result of an orchestrator's check. Its parameter `check` names the check."""
-_CHECK: Final = re.compile(r"[A-Za-z0-9_]+")
+_CHECK_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9_]+")
 """Names of checks, as Dagster allows them. A name in this form cannot look like the check of another asset."""
 
 
 def collect_passed_checks(
     inputs: Sequence[VerifiedRecord[MaterializationRecord]],
-    heard: Iterable[AnyRecord],
-    speakers: ReportingRights,
+    reports: Iterable[AnyRecord],
+    reporting_rights: ReportingRights,
 ) -> frozenset[str]:
     """The checks that were passed, each as `<path of the asset>:<name of the check>`.
 
@@ -37,11 +37,11 @@ def collect_passed_checks(
     """
     passed: dict[bytes, set[str]] = {version.id: set() for version in inputs}
     versions = {version.id: version for version in inputs}
-    for record in heard:
+    for record in reports:
         names = _get_passed_check_names(record)
         if names:
             for subject in record.header.subject:
-                if subject in versions and may_report(record, versions[subject], speakers):
+                if subject in versions and may_report(record, versions[subject], reporting_rights):
                     passed[subject] |= names
     by_path: dict[str, set[str]] = {}
     for source in inputs:
@@ -59,4 +59,4 @@ def _get_passed_check_names(record: AnyRecord) -> set[str]:
         names = (check.code for check in record.body.checks)
     elif isinstance(record.body, Observation) and record.body.claim == ASSET_CHECK:
         names = (record.body.parameters.get("check"),)
-    return {name for name in names if isinstance(name, str) and _CHECK.fullmatch(name)}
+    return {name for name in names if isinstance(name, str) and _CHECK_NAME_PATTERN.fullmatch(name)}

@@ -22,7 +22,7 @@ from comity.attestation.evaluation.evaluation_context import (
 )
 from comity.attestation.evaluation.inherited_classes import InheritedClasses
 from comity.attestation.evaluation.owners import SourceVersion
-from comity.attestation.evaluation.weighting import ONE
+from comity.attestation.evaluation.weighting import FULL_WEIGHT
 from comity.attestation.policy.engine import (
     CodeFacts,
     ColumnFacts,
@@ -38,7 +38,7 @@ from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.verified import VerifiedRecord
 
-COLUMN_FACTS_KEPT_MAX: Final = 256
+CACHED_COLUMN_FACTS_MAX: Final = 256
 """Size of the cache for facts about columns. One entry per asset is enough for one round of pipelines."""
 
 
@@ -46,7 +46,7 @@ COLUMN_FACTS_KEPT_MAX: Final = 256
 class PartitionGroupFacts:
     """The input for the bundles: one class of items with all facts that the earlier steps found."""
 
-    case: EvaluationContext
+    context: EvaluationContext
     group: PartitionGroup
     chain: CredentialChain | None
     inputs: tuple[SourceVersion, ...]
@@ -57,14 +57,18 @@ class PartitionGroupFacts:
     approvals: frozenset[str]
     input_checks: frozenset[str]
     policies: Mapping[str, VerifiedRecord[OwnerPolicy]]
-    followed: InheritedClasses
+    inherited_classes: InheritedClasses
     code: CodeFacts
     vouched: bool = False
 
     def compute_data_classes(self) -> tuple[str, ...]:
         """The data classes that the bundles give the output. If no bundle classes it, the classes of its inputs."""
-        classed = {rule.data_class for rule in self.case.governance.list_asset_rules(self.group.asset)}
-        return tuple(sorted(classed or {c for source in self.inputs for c in source.state.data_classes}))
+        assigned_classes = {
+            rule.data_class for rule in self.context.governance.list_asset_rules(self.group.asset)
+        }
+        return tuple(
+            sorted(assigned_classes or {c for source in self.inputs for c in source.state.data_classes})
+        )
 
 
 def evaluate_policies(request: PartitionGroupFacts) -> tuple[PolicyTrace, ...] | EvaluationFault:
@@ -73,14 +77,16 @@ def evaluate_policies(request: PartitionGroupFacts) -> tuple[PolicyTrace, ...] |
     Owners' rules see the classes of the first bundle that covers the asset, or else of the first bundle. If any
     evaluation fails, the result is one fault, and the voter abstains.
     """
-    workings: list[PolicyTrace] = []
-    bundles = request.case.governance.bundles
+    traces: list[PolicyTrace] = []
+    bundles = request.context.governance.policies
     for bundle in bundles:
         outcome = evaluate_rules(bundle.rules, build_policy_request(bundle, request))
         if isinstance(outcome, PolicyFault):
             return EvaluationFault("policy_fault", outcome.code)
-        workings.append(PolicyTrace(bundle=bundle.digest, outcome=outcome))
-    classing = next((b for b in bundles if b.find_asset_rule(request.group.asset) is not None), bundles[0])
+        traces.append(PolicyTrace(bundle=bundle.digest, outcome=outcome))
+    classifying_bundle = next(
+        (b for b in bundles if b.find_asset_rule(request.group.asset) is not None), bundles[0]
+    )
     for owner in sorted({o for source in request.inputs for o in source.state.owners}):
         policy = request.policies.get(owner)
         if policy is None or not policy.body.rules:
@@ -91,36 +97,43 @@ def evaluate_policies(request: PartitionGroupFacts) -> tuple[PolicyTrace, ...] |
             # These rules compiled when the policy was admitted, but an earlier engine did that.
             return EvaluationFault("policy_fault", f"the owner policy of {owner} does not compile")
         # No line of an export lifts an owner's rule.
-        outcome = evaluate_rules(rules, replace(build_policy_request(classing, request), export=None))
+        outcome = evaluate_rules(
+            rules, replace(build_policy_request(classifying_bundle, request), export=None)
+        )
         if isinstance(outcome, PolicyFault):
             return EvaluationFault("policy_fault", f"{outcome.code} in the owner policy of {owner}")
-        workings.append(PolicyTrace(bundle=policy.header.body.digest, outcome=outcome))
-    return tuple(workings)
+        traces.append(PolicyTrace(bundle=policy.header.body.digest, outcome=outcome))
+    return tuple(traces)
 
 
-@lru_cache(maxsize=COLUMN_FACTS_KEPT_MAX)
+@lru_cache(maxsize=CACHED_COLUMN_FACTS_MAX)
 def _build_column_facts(
-    columns: tuple[str, ...], classed: tuple[ColumnClass, ...], named: frozenset[str]
+    columns: tuple[str, ...], column_classes: tuple[ColumnClass, ...], purpose_columns: frozenset[str]
 ) -> tuple[ColumnFacts, ...]:
     """The columns of a class as a bundle classes them. Cached: intents for one asset declare the same columns."""
-    classes = {column.name: column.column_class for column in classed}
+    classes = {column.name: column.column_class for column in column_classes}
     return tuple(
-        ColumnFacts(name=name, column_class=classes.get(name, ""), named=name in named) for name in columns
+        ColumnFacts(name=name, column_class=classes.get(name, ""), named=name in purpose_columns)
+        for name in columns
     )
 
 
 def build_policy_request(bundle: CompiledPolicy, request: PartitionGroupFacts) -> PolicyRequest:
     """The facts, as one bundle classes them."""
-    case, group, chain = request.case, request.group, request.chain
-    intent = case.intent
+    context, group, chain = request.context, request.group, request.chain
+    intent = context.intent
     rule = bundle.find_asset_rule(group.asset)
     input_classes = {c for source in request.inputs for c in source.state.data_classes}
-    taxonomy = {entry.name: entry.within for entry in case.governance.taxonomy.classes}
-    needed, followed = bundle.get_purpose_columns(intent.body.purpose), request.followed
-    columns = _build_column_facts(group.columns, rule.columns if rule is not None else (), needed)
-    if followed.columns:
+    taxonomy = {entry.name: entry.within for entry in context.governance.taxonomy.classes}
+    purpose_columns, inherited_classes = (
+        bundle.get_purpose_columns(intent.body.purpose),
+        request.inherited_classes,
+    )
+    columns = _build_column_facts(group.columns, rule.columns if rule is not None else (), purpose_columns)
+    if inherited_classes.columns:
         columns = tuple(
-            replace(column, inherited_classes=followed.columns.get(column.name, ())) for column in columns
+            replace(column, inherited_classes=inherited_classes.columns.get(column.name, ()))
+            for column in columns
         )
     return PolicyRequest(
         subject=chain.subject if chain is not None else intent.body.requester,
@@ -134,8 +147,8 @@ def build_policy_request(bundle: CompiledPolicy, request: PartitionGroupFacts) -
         data_classes=(rule.data_class,) if rule is not None else tuple(sorted(input_classes)),
         rows_by=rule.rows_by if rule is not None else "",
         columns=columns,
-        undeclared=followed.build_undeclared_column_facts(needed),
-        names_columns=bundle.edition >= Edition.THIRD,
+        undeclared=inherited_classes.build_undeclared_column_facts(purpose_columns),
+        resolves_column_names=bundle.edition >= Edition.THIRD,
         export=bundle.find_export(group.asset),
         notes=group.column_notes,
         items=len(group.items),
@@ -154,10 +167,10 @@ def build_policy_request(bundle: CompiledPolicy, request: PartitionGroupFacts) -
             input_purposes=tuple(sorted({source.state.purpose for source in request.inputs})),
             input_tier_min=min((source.state.tier for source in request.inputs), default=3),
             input_vouched=request.vouched,
-            input_weight_min=min((source.state.weight for source in request.inputs), default=ONE),
+            input_weight_min=min((source.state.weight for source in request.inputs), default=FULL_WEIGHT),
             reversible=group.reversible and not group.external_effect,
             external_effect=group.external_effect,
-            solo=case.governance.epoch.has_single_member,
+            solo=context.governance.epoch.has_single_member,
             code=request.code,
         ),
     )

@@ -55,11 +55,14 @@ def accept_voucher(
     record: VerifiedRecord[Voucher], governance: Governance, find: Callable[[bytes], AnyRecord | None], t: int
 ) -> AcceptedVoucher | None:
     """A voucher as it counts at t, before adverse records are weighed; None if it does not."""
-    stated = record.body.statement
-    recognition = governance.get_active_recognitions(t).get(stated.coalition)
-    if recognition is None or (stated.to, stated.carrier) != (governance.epoch.coalition, record.member):
+    statement = record.body.statement
+    recognition = governance.get_active_recognitions(t).get(statement.coalition)
+    if recognition is None or (statement.to, statement.carrier) != (
+        governance.epoch.coalition,
+        record.member,
+    ):
         return None
-    quorum = verify_voucher_quorum(record.body, find) if t < stated.not_after else None
+    quorum = verify_voucher_quorum(record.body, find) if t < statement.not_after else None
     if quorum is None or all(epoch.id != recognition.epoch for epoch in quorum.chain):
         return None
     return AcceptedVoucher(record, recognition, quorum)
@@ -69,11 +72,11 @@ def index_valid_vouchers(
     records: Mapping[bytes, AnyRecord], governance: Governance, t: int
 ) -> dict[VoucherKey, AcceptedVoucher]:
     """The vouchers among some records that count at t, by the crossings that they cover."""
-    named = sorted(
+    candidates = sorted(
         filter_by_body_type(Voucher, records.values()),
         key=lambda voucher: (voucher.body.not_after, voucher.id),
     )
-    vouchers = (accept_voucher(record, governance, records.get, t) for record in named)
+    vouchers = (accept_voucher(record, governance, records.get, t) for record in candidates)
     return {
         key: voucher for voucher in vouchers if voucher is not None for key in voucher.iter_covered_keys()
     }
@@ -101,10 +104,10 @@ def collect_voucher_keys(intent: VerifiedRecord[Intent], groups: Iterable[Partit
 
 def list_groups_with_ancestors(intent: Intent, asset: str) -> list[PartitionGroup]:
     """The classes of an asset in an intent, and the classes that the same work makes them from."""
-    wanted = {index for index, group in enumerate(intent.classes) if group.asset == asset}
-    for index in reversed(range(max(wanted, default=0) + 1)):
-        wanted.update(intent.classes[index].parents if index in wanted else ())
-    return [group for index, group in enumerate(intent.classes) if index in wanted]
+    indices = {index for index, group in enumerate(intent.classes) if group.asset == asset}
+    for index in reversed(range(max(indices, default=0) + 1)):
+        indices.update(intent.classes[index].parents if index in indices else ())
+    return [group for index, group in enumerate(intent.classes) if index in indices]
 
 
 def iter_crossings_needing_vouchers(
@@ -124,14 +127,14 @@ def iter_crossings_needing_vouchers(
         for version in inputs
         if (state := version.header.governance) and state.vouched
     }
-    asked = [(intent, groups)]
-    for made_by, asset in sorted(vouched):
-        asked += (
-            (maker, list_groups_with_ancestors(maker.body, asset))
-            for maker in filter_by_body_type(Intent, [find(made_by)])
+    intent_groups = [(intent, groups)]
+    for intent_id, asset in sorted(vouched):
+        intent_groups += (
+            (upstream_intent, list_groups_with_ancestors(upstream_intent.body, asset))
+            for upstream_intent in filter_by_body_type(Intent, [find(intent_id)])
         )
-    for record, classes in asked:
-        for group in classes:
+    for record, record_groups in intent_groups:
+        for group in record_groups:
             yield from (
                 (group.asset, c.origin, key)
                 for c in group.crossings
@@ -145,7 +148,7 @@ class VouchedOrigins:
 
     asset: str
     origins: tuple[bytes, ...]
-    by: AcceptedVoucher
+    voucher: AcceptedVoucher
 
 
 def list_vouched_origins(
@@ -159,20 +162,20 @@ def list_vouched_origins(
     A voucher counts if, at the permit's time, it had not expired, its coalition was recognised, and a quorum there had
     signed it. The crossings behind vouched inputs are included. Revocations are not looked at.
     """
-    ask, intent = find(permit.ask), find(permit.intent)
+    vote_request, intent = find(permit.ask), find(permit.intent)
     if (
         not governance.get_active_recognitions(permit.t)
-        or not has_body_type(ask, VoteRequest)
+        or not has_body_type(vote_request, VoteRequest)
         or not has_body_type(intent, Intent)
     ):
         return []
-    relied, _ = collect_request_dependencies(ask.body, intent, find)
-    held = index_valid_vouchers(relied, governance, permit.t)
-    by_id = {voucher.record.id: voucher for voucher in held.values()}
+    dependency_records, _ = collect_request_dependencies(vote_request.body, intent, find)
+    vouchers = index_valid_vouchers(dependency_records, governance, permit.t)
+    by_id = {voucher.record.id: voucher for voucher in vouchers.values()}
     origins = defaultdict[tuple[str, bytes], set[bytes]](set)
     for asset, origin, key in iter_crossings_needing_vouchers(intent, groups, find):
-        if key in held:
-            origins[asset, held[key].record.id].add(origin)
+        if key in vouchers:
+            origins[asset, vouchers[key].record.id].add(origin)
     return [
         VouchedOrigins(asset, tuple(sorted(origins[asset, voucher])), by_id[voucher])
         for asset, voucher in sorted(origins)
@@ -206,25 +209,25 @@ def translate_state(
     )
 
 
-def is_at_least_as_restrictive(outer: GovernanceState, inner: GovernanceState) -> bool:
+def is_at_least_as_restrictive(state: GovernanceState, other: GovernanceState) -> bool:
     """Whether a state demands all that another one does."""
-    everywhere = {entry.column_class for entry in outer.column_classes if entry.every}
+    classes_on_all_columns = {entry.column_class for entry in state.column_classes if entry.every}
     keys = defaultdict[str, set[bytes]](set)
-    for entry in outer.column_classes:
+    for entry in state.column_classes:
         keys[entry.column_class] |= entry.to_key_set()
     return (
-        (outer.realm, outer.purpose) == (inner.realm, inner.purpose)
-        and outer.tier >= inner.tier
-        and set(outer.owners).issuperset(inner.owners)
-        and set(outer.data_classes).issuperset(inner.data_classes)
-        and contains_all_reasons(outer.restrictions, inner.restrictions)
+        (state.realm, state.purpose) == (other.realm, other.purpose)
+        and state.tier >= other.tier
+        and set(state.owners).issuperset(other.owners)
+        and set(state.data_classes).issuperset(other.data_classes)
+        and contains_all_reasons(state.restrictions, other.restrictions)
         and all(
-            wanted.column_class in everywhere
+            required.column_class in classes_on_all_columns
             or (
-                not wanted.every
-                and wanted.listing is None
-                and wanted.to_key_set() <= keys[wanted.column_class]
+                not required.every
+                and required.listing is None
+                and required.to_key_set() <= keys[required.column_class]
             )
-            for wanted in inner.column_classes
+            for required in other.column_classes
         )
     )

@@ -61,44 +61,44 @@ def collect_author_credentials(
     """The credentials above the keys of the authors of records, by id, if they are held."""
     links: dict[bytes, AnyRecord] = {}
     for record in records:
-        wanted = record.authority
+        credential_id = record.authority
         for _ in range(CHAIN_MAX):
-            if wanted is None or wanted in links:
+            if credential_id is None or credential_id in links:
                 break
-            link = find(wanted)
+            link = find(credential_id)
             if link is None or not isinstance(link.body, Credential):
                 break
-            links[wanted] = link
-            wanted = link.authority
+            links[credential_id] = link
+            credential_id = link.authority
     return links
 
 
 def trace_report_credentials(report: AnyRecord, links: Mapping[bytes, AnyRecord]) -> tuple[AnyRecord, ...]:
     """A report and the credentials that it rests on. Reports by organizations and nodes rest on no credential."""
-    way = [report]
-    while report.role == "subject" and len(way) <= CHAIN_MAX:
-        link = links.get(way[-1].authority or b"")
+    path = [report]
+    while report.role == "subject" and len(path) <= CHAIN_MAX:
+        link = links.get(path[-1].authority or b"")
         if link is None:
             break
-        way.append(link)
-    return tuple(way)
+        path.append(link)
+    return tuple(path)
 
 
-def may_report(record: AnyRecord, target: AnyRecord, speakers: ReportingRights) -> bool:
+def may_report(record: AnyRecord, target: AnyRecord, reporting_rights: ReportingRights) -> bool:
     """Whether a report counts for a record: its member is entitled, and its author's credential covers the report.
 
     Entitled are the record's own member, the owners of an actuation, and the observers that policy names.
     """
-    entitled = {target.member} | speakers.observers
+    entitled = {target.member} | reporting_rights.observers
     state = target.header.governance
     if isinstance(target.body, MaterializationRecord) and state is not None:
         entitled |= set(state.owners)
     if record.member not in entitled:
         return False
-    return record.role != "subject" or _is_within_credential(record, target, speakers)
+    return record.role != "subject" or _is_within_credential(record, target, reporting_rights)
 
 
-def _is_within_credential(record: AnyRecord, target: AnyRecord, speakers: ReportingRights) -> bool:
+def _is_within_credential(record: AnyRecord, target: AnyRecord, reporting_rights: ReportingRights) -> bool:
     """Whether the author's chain was sound at the time that the report states, and covers the assets concerned.
 
     A credential that allows to observe or make all these assets covers the report. The key that signed a record may
@@ -107,7 +107,11 @@ def _is_within_credential(record: AnyRecord, target: AnyRecord, speakers: Report
     if record.authority is None:
         return False
     chain = verify_credential_chain(
-        record.authority, speakers.links, speakers.epoch, speakers.taxonomy, record.header.at
+        record.authority,
+        reporting_rights.links,
+        reporting_rights.epoch,
+        reporting_rights.taxonomy,
+        record.header.at,
     )
     if isinstance(chain, Finding):
         return False

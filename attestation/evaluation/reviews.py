@@ -64,14 +64,16 @@ class ValidCodeStatements:
 
     def to_code_facts(self) -> CodeFacts:
         """The facts that rules read."""
-        persons = [review for review in self.reviews if review.by_person]
-        named = {author for review in self.reviews for author in get_review_authors(review.record.body)}
+        human_reviews = [review for review in self.reviews if review.by_person]
+        listed_authors = {
+            author for review in self.reviews for author in get_review_authors(review.record.body)
+        }
         is_claimed = any(claim.record.member == self.writer for claim in self.authorships)
         return CodeFacts(
             by_agent=not (is_claimed and all(claim.by_person for claim in self.authorships)),
-            authors=tuple(sorted(named | {claim.chain.subject for claim in self.authorships})),
-            reviewers=tuple(sorted({review.chain.subject for review in persons})),
-            reviewer_members=tuple(sorted({review.record.member for review in persons})),
+            authors=tuple(sorted(listed_authors | {claim.chain.subject for claim in self.authorships})),
+            reviewers=tuple(sorted({review.chain.subject for review in human_reviews})),
+            reviewer_members=tuple(sorted({review.record.member for review in human_reviews})),
             reviews=tuple(sorted({name for review in self.reviews for name in review.chain.classes})),
         )
 
@@ -93,21 +95,23 @@ def is_unexpired_code_statement(record: AnyRecord, t: int) -> bool:
     )
 
 
-def list_code_statements(relied: DependencyRecords, governance: Governance, t: int) -> list[SignedStatement]:
+def list_code_statements(
+    dependency_records: DependencyRecords, governance: Governance, t: int
+) -> list[SignedStatement]:
     """The statements among some records that are in force at t, in the order of their ids."""
-    signed: list[SignedStatement] = []
-    for record in filter_by_body_type(Observation, map(relied.get, sorted(relied))):
+    signed_statements: list[SignedStatement] = []
+    for record in filter_by_body_type(Observation, map(dependency_records.get, sorted(dependency_records))):
         if record.authority is not None and is_unexpired_code_statement(record, t):
             chain = verify_credential_chain(
-                record.authority, relied, governance.epoch, governance.taxonomy, t
+                record.authority, dependency_records, governance.epoch, governance.taxonomy, t
             )
             if isinstance(chain, CredentialChain):
-                signed.append(SignedStatement(record, chain))
-    return signed
+                signed_statements.append(SignedStatement(record, chain))
+    return signed_statements
 
 
 def select_code_statements(
-    signed: Iterable[SignedStatement],
+    signed_statements: Iterable[SignedStatement],
     intent: VerifiedRecord[Intent],
     group: PartitionGroup,
     requester: CredentialChain,
@@ -118,9 +122,9 @@ def select_code_statements(
     author's. Nor does it if a statement of the signer's own organization names someone in that chain as an author.
     """
     names, realm, purpose = list_matchable_names(group.asset), intent.header.realm, intent.body.purpose
-    about = [
+    relevant_statements = [
         statement
-        for statement in signed
+        for statement in signed_statements
         if group.source in statement.record.header.subject
         and covers_asset(statement.record.body, group.asset)
         and any(
@@ -131,20 +135,24 @@ def select_code_statements(
     ]
     reviews = (
         statement
-        for statement in about
+        for statement in relevant_statements
         if not statement.is_authorship
-        and find_reviewer_problem(statement.chain, about, requester) is None
+        and find_reviewer_problem(statement.chain, relevant_statements, requester) is None
         and any(
             check_credential_scope(statement.chain, "approve", name, realm, purpose) is None for name in names
         )
     )
     return ValidCodeStatements(
-        intent.member, tuple(statement for statement in about if statement.is_authorship), tuple(reviews)
+        intent.member,
+        tuple(statement for statement in relevant_statements if statement.is_authorship),
+        tuple(reviews),
     )
 
 
 def find_reviewer_problem(
-    reviewer: CredentialChain, about: Sequence[SignedStatement], requester: CredentialChain | None
+    reviewer: CredentialChain,
+    relevant_statements: Sequence[SignedStatement],
+    requester: CredentialChain | None,
 ) -> str | None:
     """The reason why a holder cannot review some code, whatever its credential allows; None if it can.
 
@@ -156,7 +164,7 @@ def find_reviewer_problem(
         return BY_AGENT
     if requester is not None and reviewer.overlaps(requester):
         return OWN_INTENT
-    for statement in about:
+    for statement in relevant_statements:
         if statement.is_authorship and reviewer.overlaps(statement.chain):
             return OWN_CODE
         is_colleague = statement.record.member == reviewer.links[0].member

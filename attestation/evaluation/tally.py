@@ -33,7 +33,7 @@ from comity.protocol.bodies.outcome import (
     supports_claim,
 )
 from comity.protocol.decision_inputs.governance_state import GovernanceState
-from comity.protocol.limits import LEASE_S, OWNERS_MAX, TERMS_MAX
+from comity.protocol.limits import LEASE_S, OWNERS_MAX, STATE_ENTRIES_MAX
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, has_body_type
 
@@ -81,10 +81,10 @@ class _PermitRank(NamedTuple):
 
 class _VoteContent(NamedTuple):
     engine: bytes
-    working: bytes
+    trace: bytes
     adverse: tuple[bytes, ...]
     expires: int
-    judgements: bytes
+    evaluations: bytes
 
 
 def compute_full_extents(intent: Intent) -> tuple[Extent, ...]:
@@ -93,7 +93,7 @@ def compute_full_extents(intent: Intent) -> tuple[Extent, ...]:
 
 def select_countable_votes(
     votes: Sequence[VoteRecord],
-    ask: VerifiedRecord[VoteRequest],
+    vote_request: VerifiedRecord[VoteRequest],
     intent: VerifiedRecord[Intent],
     epoch: EpochState,
 ) -> tuple[VoteRecord, ...]:
@@ -103,7 +103,7 @@ def select_countable_votes(
     """
     by_member: dict[str, VoteRecord] = {}
     for vote in sorted(votes, key=lambda vote: vote.id):
-        if find_vote_problem(vote, ask.id, intent, ask.body.t, epoch) is None:
+        if find_vote_problem(vote, vote_request.id, intent, vote_request.body.t, epoch) is None:
             by_member.setdefault(vote.member, vote)
     by_key: dict[bytes, VoteRecord] = {}
     for vote in by_member.values():
@@ -112,7 +112,7 @@ def select_countable_votes(
 
 
 def find_vote_problem(
-    vote: AnyRecord, ask: bytes, intent: VerifiedRecord[Intent], t: int, epoch: EpochState
+    vote: AnyRecord, vote_request_id: bytes, intent: VerifiedRecord[Intent], t: int, epoch: EpochState
 ) -> Finding | None:
     """Why a record is not a valid vote for this ask under this epoch, or None. Its outcomes are not checked.
 
@@ -121,7 +121,7 @@ def find_vote_problem(
     if not has_body_type(vote, Vote):
         return refuse("vote_wrong", id=shorten_record_id(vote.id))
     body = vote.body
-    if body.ask != ask or body.intent != intent.id or body.t != t:
+    if body.ask != vote_request_id or body.intent != intent.id or body.t != t:
         return refuse("vote_spliced", id=shorten_record_id(vote.id), member=vote.member)
     problem = _find_epoch_problem(vote, epoch)
     if problem is not None:
@@ -155,10 +155,10 @@ def _find_epoch_problem(vote: VoteRecord, epoch: EpochState) -> Finding | None:
 
 def tally_votes(
     votes: Sequence[VoteRecord],
-    ask: VerifiedRecord[VoteRequest],
+    vote_request: VerifiedRecord[VoteRequest],
     intent: VerifiedRecord[Intent],
     epoch: EpochState,
-    discounted: frozenset[str] = frozenset(),
+    double_voters: frozenset[str] = frozenset(),
 ) -> Tally:
     """Decide what the votes in hand allow. Deterministic in the set of votes.
 
@@ -170,21 +170,21 @@ def tally_votes(
         discounted: members shown to have cast two votes. A permit carries a quorum of votes by other members, so
             nobody who holds the proof stops it. As owners these members are still heard.
     """
-    counted = select_countable_votes(votes, ask, intent, epoch)
-    refusing = [vote for vote in counted if _refuses_all_groups(vote)]
-    if len(refusing) >= epoch.quorum:
+    valid_votes = select_countable_votes(votes, vote_request, intent, epoch)
+    refusing_votes = [vote for vote in valid_votes if _refuses_all_groups(vote)]
+    if len(refusing_votes) >= epoch.quorum:
         causes = merge_reasons(
-            *(judgement.outcome.causes for vote in refusing for judgement in vote.body.judgements)
+            *(evaluation.outcome.causes for vote in refusing_votes for evaluation in vote.body.judgements)
         )
-        return RefusalTally(tuple(refusing), causes)
-    best = _find_best_permit(counted, intent.body, epoch.quorum, discounted=discounted)
+        return RefusalTally(tuple(refusing_votes), causes)
+    best = _find_best_permit(valid_votes, intent.body, epoch.quorum, double_voters=double_voters)
     if best is not None:
         return best
-    return UndecidedTally(counted, *_collect_causes_and_needs(counted, epoch, discounted))
+    return UndecidedTally(valid_votes, *_collect_causes_and_needs(valid_votes, epoch, double_voters))
 
 
 def _refuses_all_groups(vote: VoteRecord) -> bool:
-    return all(judgement.outcome.mode is OutcomeKind.REFUSE for judgement in vote.body.judgements)
+    return all(evaluation.outcome.mode is OutcomeKind.REFUSE for evaluation in vote.body.judgements)
 
 
 def find_refused_groups(votes: Iterable[VoteRecord]) -> frozenset[int]:
@@ -192,38 +192,38 @@ def find_refused_groups(votes: Iterable[VoteRecord]) -> frozenset[int]:
     return frozenset(
         index
         for vote in votes
-        for index, judgement in enumerate(vote.body.judgements)
-        if judgement.outcome.mode is OutcomeKind.REFUSE
+        for index, evaluation in enumerate(vote.body.judgements)
+        if evaluation.outcome.mode is OutcomeKind.REFUSE
     )
 
 
 def find_pending_needs(
     permitted: PermitTally,
     votes: Sequence[VoteRecord],
-    ask: VerifiedRecord[VoteRequest],
+    vote_request: VerifiedRecord[VoteRequest],
     intent: VerifiedRecord[Intent],
     epoch: EpochState,
-    discounted: frozenset[str] = frozenset(),
+    double_voters: frozenset[str] = frozenset(),
 ) -> UndecidedTally | None:
     """The causes and needs to wait for, if outputs must be made together and a permit leaves out some classes of them.
 
     None if the permit covers all classes, or if one of its votes refuses a class that is left out.
     """
-    left_out = set(range(len(intent.body.classes))) - {claim.index for claim in permitted.claims}
-    if not left_out or left_out & find_refused_groups(permitted.votes):
+    omitted_groups = set(range(len(intent.body.classes))) - {claim.index for claim in permitted.claims}
+    if not omitted_groups or omitted_groups & find_refused_groups(permitted.votes):
         return None
-    counted = select_countable_votes(votes, ask, intent, epoch)
-    return UndecidedTally(counted, *_collect_causes_and_needs(counted, epoch, discounted))
+    valid_votes = select_countable_votes(votes, vote_request, intent, epoch)
+    return UndecidedTally(valid_votes, *_collect_causes_and_needs(valid_votes, epoch, double_voters))
 
 
 def can_permit_improve(
     permitted: PermitTally,
     votes: Sequence[VoteRecord],
-    ask: VerifiedRecord[VoteRequest],
+    vote_request: VerifiedRecord[VoteRequest],
     intent: VerifiedRecord[Intent],
     epoch: EpochState,
-    silent: frozenset[str],
-    discounted: frozenset[str] = frozenset(),
+    pending_voters: frozenset[str],
+    double_voters: frozenset[str] = frozenset(),
 ) -> bool:
     """Whether the votes of members that have not answered could carry a better claim than the one in hand.
 
@@ -231,9 +231,11 @@ def can_permit_improve(
     others would have permitted in full.
     Better means, in this order: more items, higher modes, more columns, fewer obligations, a later end.
     """
-    counted = select_countable_votes(votes, ask, intent, epoch)
-    outstanding = len(silent - discounted)
-    best = _find_best_permit(counted, intent.body, max(epoch.quorum - outstanding, 1), silent, discounted)
+    valid_votes = select_countable_votes(votes, vote_request, intent, epoch)
+    outstanding = len(pending_voters - double_voters)
+    best = _find_best_permit(
+        valid_votes, intent.body, max(epoch.quorum - outstanding, 1), pending_voters, double_voters
+    )
     if outstanding >= epoch.quorum:
         # The silent members are a quorum by themselves, and could support any claim.
         return True
@@ -265,8 +267,8 @@ def _find_best_permit(
     votes: tuple[VoteRecord, ...],
     intent: Intent,
     quorum: int,
-    silent: frozenset[str] = frozenset(),
-    discounted: frozenset[str] = frozenset(),
+    pending_voters: frozenset[str] = frozenset(),
+    double_voters: frozenset[str] = frozenset(),
 ) -> PermitTally | None:
     """The widest claim that some quorum supports, or None: by items, mode, columns, fewest obligations, latest end.
 
@@ -279,23 +281,27 @@ def _find_best_permit(
     """
     if len(votes) < quorum:
         return None
-    fulls = compute_full_extents(intent)
-    alike: dict[bytes, list[VoteRecord]] = {}
+    group_extents = compute_full_extents(intent)
+    votes_by_evaluations: dict[bytes, list[VoteRecord]] = {}
     for vote in votes:
-        alike.setdefault(encode_evaluations(vote.body), []).append(vote)
+        votes_by_evaluations.setdefault(encode_evaluations(vote.body), []).append(vote)
     # Equal votes are tried together, as a bloc: honest voters mostly agree, and each liar adds one bloc.
-    largest_first = sorted(alike, key=lambda judgements: (-len(alike[judgements]), judgements))
-    blocs = [alike[judgements] for judgements in largest_first]
+    largest_first = sorted(
+        votes_by_evaluations, key=lambda evaluations: (-len(votes_by_evaluations[evaluations]), evaluations)
+    )
+    blocs = [votes_by_evaluations[evaluations] for evaluations in largest_first]
     best: PermitTally | None = None
     best_rank: _PermitRank | None = None
     for count in range(1, len(blocs) + 1):
         for chosen_blocs in combinations(blocs, count):
             supporters = [vote for bloc in chosen_blocs for vote in bloc]
-            has_quorum = sum(vote.member not in discounted for vote in supporters) >= quorum
+            has_quorum = sum(vote.member not in double_voters for vote in supporters) >= quorum
             if not has_quorum:
                 continue
             distinct_votes = [bloc[0] for bloc in chosen_blocs]
-            claim = _build_joint_permit(supporters, distinct_votes, fulls, quorum, silent, discounted)
+            claim = _build_joint_permit(
+                supporters, distinct_votes, group_extents, quorum, pending_voters, double_voters
+            )
             if claim is None:
                 continue
             rank = _rank_permit(claim)
@@ -306,16 +312,16 @@ def _find_best_permit(
 
 def encode_evaluations(vote: Vote) -> bytes:
     """The judgements of a vote in canonical bytes. They are equal if the voters agree."""
-    return b"".join(encode(judgement) for judgement in vote.judgements)
+    return b"".join(encode(evaluation) for evaluation in vote.judgements)
 
 
 def _build_joint_permit(
     votes: Sequence[VoteRecord],
     distinct_votes: Sequence[VoteRecord],
-    fulls: tuple[Extent, ...],
+    group_extents: tuple[Extent, ...],
     quorum: int,
-    silent: frozenset[str],
-    discounted: frozenset[str],
+    pending_voters: frozenset[str],
+    double_voters: frozenset[str],
 ) -> PermitTally | None:
     """The claim that all of these votes support together; None if they support no class together.
 
@@ -327,22 +333,22 @@ def _build_joint_permit(
         fulls: the full extent of each class.
         silent, discounted: members that are assumed to agree, and members that do not count towards the quorum.
     """
-    voters = {vote.member for vote in votes} | silent
+    voters = {vote.member for vote in votes} | pending_voters
     claims: list[Claim] = []
-    for index, full in enumerate(fulls):
-        judgements = [vote.body.judgements[index] for vote in distinct_votes]
-        first = judgements[0]
-        states_differ = any(judgement.state != first.state for judgement in judgements)
+    for index, full in enumerate(group_extents):
+        evaluations = [vote.body.judgements[index] for vote in distinct_votes]
+        first = evaluations[0]
+        states_differ = any(evaluation.state != first.state for evaluation in evaluations)
         if states_differ:
             continue
         # An owner has to be among the voters if any supporter names it as live.
-        live = tuple(sorted({owner for judgement in judgements for owner in judgement.live}))
+        live = tuple(sorted({owner for evaluation in evaluations for owner in evaluation.live}))
         owners_have_voted = set(live) <= voters
         if not owners_have_voted or len(live) > OWNERS_MAX:
             continue
         outcome = build_execute_outcome(full)
-        for judgement in judgements:
-            outcome = combine_outcomes(outcome, judgement.outcome, full)
+        for evaluation in evaluations:
+            outcome = combine_outcomes(outcome, evaluation.outcome, full)
         if has_too_many_restrictions(first.state, outcome.obligations):
             # Each vote can carry its own obligations, but the output cannot carry the obligations of all votes.
             continue
@@ -350,33 +356,33 @@ def _build_joint_permit(
             claims.append(Claim(index, outcome.mode, outcome.extent, first.state, outcome.obligations, live))
     if not claims:
         return None
-    live_owners = {owner for claim in claims for owner in claim.live} - silent
-    chosen_votes = _select_minimal_votes(votes, live_owners, quorum, discounted)
+    required_owners = {owner for claim in claims for owner in claim.live} - pending_voters
+    chosen_votes = _select_minimal_votes(votes, required_owners, quorum, double_voters)
     expires = min(vote.body.expires for vote in chosen_votes)
     return PermitTally(tuple(claims), tuple(sorted(chosen_votes, key=lambda vote: vote.id)), expires)
 
 
 def _select_minimal_votes(
-    votes: Sequence[VoteRecord], live_owners: set[str], quorum: int, discounted: frozenset[str]
+    votes: Sequence[VoteRecord], required_owners: set[str], quorum: int, double_voters: frozenset[str]
 ) -> list[VoteRecord]:
     """The votes of all live owners, and as many others as the quorum needs: those that expire last, then by name.
 
     The vote of a discounted owner is included, but does not count towards the quorum.
     """
     ordered = sorted(votes, key=lambda vote: (-vote.body.expires, vote.member))
-    owner_votes = [vote for vote in ordered if vote.member in live_owners]
+    owner_votes = [vote for vote in ordered if vote.member in required_owners]
     other_votes = [
-        vote for vote in ordered if vote.member not in live_owners and vote.member not in discounted
+        vote for vote in ordered if vote.member not in required_owners and vote.member not in double_voters
     ]
-    counted_owners = sum(vote.member not in discounted for vote in owner_votes)
+    counted_owners = sum(vote.member not in double_voters for vote in owner_votes)
     return owner_votes + other_votes[: max(quorum - counted_owners, 0)]
 
 
 def has_too_many_restrictions(state: GovernanceState, obligations: tuple[Obligation, ...]) -> bool:
     """Whether an output under these obligations has more restrictions than a governance state can carry."""
-    if len(state.restrictions) + len(obligations) <= TERMS_MAX:
+    if len(state.restrictions) + len(obligations) <= STATE_ENTRIES_MAX:
         return False
-    return len(merge_reasons(state.restrictions, obligations)) > TERMS_MAX
+    return len(merge_reasons(state.restrictions, obligations)) > STATE_ENTRIES_MAX
 
 
 def _rank_permit(permitted: PermitTally) -> _PermitRank:
@@ -390,17 +396,17 @@ def _rank_permit(permitted: PermitTally) -> _PermitRank:
 
 
 def _collect_causes_and_needs(
-    votes: tuple[VoteRecord, ...], epoch: EpochState, discounted: frozenset[str]
+    votes: tuple[VoteRecord, ...], epoch: EpochState, double_voters: frozenset[str]
 ) -> tuple[tuple[Cause, ...], tuple[Need, ...]]:
     """Why an ask is undecided, and what would help: as the votes state it, and as follows from who has voted.
 
     Members that voted twice (`discounted`) are named only if the other voters are fewer than a quorum.
     """
-    judgements = [judgement for vote in votes for judgement in vote.body.judgements]
-    causes = [cause for judgement in judgements for cause in judgement.outcome.causes]
-    needs = [need for judgement in judgements for need in judgement.outcome.needs]
+    evaluations = [evaluation for vote in votes for evaluation in vote.body.judgements]
+    causes = [cause for evaluation in evaluations for cause in evaluation.outcome.causes]
+    needs = [need for evaluation in evaluations for need in evaluation.outcome.needs]
     voters = {vote.member for vote in votes}
-    for name in {owner for judgement in judgements for owner in judgement.live} - voters:
+    for name in {owner for evaluation in evaluations for owner in evaluation.live} - voters:
         if name in epoch.members:
             causes.append(Cause(code="owner_silent", parameters={"member": name}))
             needs.append(Need(code="consent", parameters={"member": name}))
@@ -409,8 +415,8 @@ def _collect_causes_and_needs(
             causes.append(Cause(code="owner_departed", parameters={"member": name}))
             needs.append(Need(code="membership", parameters={"member": name}))
     if _has_too_many_joint_obligations(votes):
-        causes.append(Cause(code="classes_many", parameters={"classes_max": TERMS_MAX}))
-    for name in find_decisive_double_voters(votes, epoch, discounted):
+        causes.append(Cause(code="classes_many", parameters={"classes_max": STATE_ENTRIES_MAX}))
+    for name in find_decisive_double_voters(votes, epoch, double_voters):
         causes.append(Cause(code="voted_twice", parameters={"member": name}))
         needs.append(Need(code="epoch", parameters={"member": name}))
     if len(votes) < epoch.quorum:
@@ -422,19 +428,19 @@ def _has_too_many_joint_obligations(votes: tuple[VoteRecord, ...]) -> bool:
     """Whether votes that permit a class have, all together, more obligations than its state can carry."""
     for index in range(max((len(vote.body.judgements) for vote in votes), default=0)):
         permitting = [
-            judgement
+            evaluation
             for vote in votes
-            for judgement in vote.body.judgements[index : index + 1]
-            if judgement.outcome.mode.rank >= OutcomeKind.RESTRICT.rank
+            for evaluation in vote.body.judgements[index : index + 1]
+            if evaluation.outcome.mode.rank >= OutcomeKind.RESTRICT.rank
         ]
-        obligations = merge_reasons(*(judgement.outcome.obligations for judgement in permitting))
-        if any(has_too_many_restrictions(judgement.state, obligations) for judgement in permitting):
+        obligations = merge_reasons(*(evaluation.outcome.obligations for evaluation in permitting))
+        if any(has_too_many_restrictions(evaluation.state, obligations) for evaluation in permitting):
             return True
     return False
 
 
 def find_decisive_double_voters(
-    votes: Sequence[VoteRecord], epoch: EpochState, discounted: frozenset[str]
+    votes: Sequence[VoteRecord], epoch: EpochState, double_voters: frozenset[str]
 ) -> tuple[str, ...]:
     """The members shown to have cast two votes, if a permit has no quorum without them; otherwise empty.
 
@@ -442,7 +448,7 @@ def find_decisive_double_voters(
     under it.
     """
     voters = {vote.member for vote in votes}
-    return tuple(sorted(voters & discounted)) if len(voters - discounted) < epoch.quorum else ()
+    return tuple(sorted(voters & double_voters)) if len(voters - double_voters) < epoch.quorum else ()
 
 
 def find_permit_problem(
@@ -493,13 +499,13 @@ def _find_permit_terms_problem(
     if indices != sorted(set(indices)):
         return refuse("permit_wrong", id=shorten_record_id(permit.id))
     for claim in body.claims:
-        silent = sorted(set(claim.live) - set(voters))
-        if silent:
-            return refuse("owner_silent", member=silent[0])
+        missing_owners = sorted(set(claim.live) - set(voters))
+        if missing_owners:
+            return refuse("owner_silent", member=missing_owners[0])
     if body.expires > min(vote.body.expires for vote in voters.values()):
         return refuse("permit_wrong", id=shorten_record_id(permit.id))
     if any(has_too_many_restrictions(claim.state, claim.obligations) for claim in body.claims):
-        return refuse("classes_many", classes_max=TERMS_MAX)
+        return refuse("classes_many", classes_max=STATE_ENTRIES_MAX)
     return None
 
 
@@ -516,9 +522,9 @@ def _find_unsupported_claim(permit: Permit, vote: VoteRecord) -> Finding | None:
     for claim in permit.claims:
         if claim.index >= len(vote.body.judgements):
             return refuse("claim_unsupported", member=vote.member, index=claim.index)
-        judgement = vote.body.judgements[claim.index]
-        agreed = judgement.state == claim.state and set(judgement.live) <= set(claim.live)
-        if not (agreed and supports_claim(judgement.outcome, claim.to_outcome())):
+        evaluation = vote.body.judgements[claim.index]
+        agreed = evaluation.state == claim.state and set(evaluation.live) <= set(claim.live)
+        if not (agreed and supports_claim(evaluation.outcome, claim.to_outcome())):
             return refuse("claim_unsupported", member=vote.member, index=claim.index)
     return None
 

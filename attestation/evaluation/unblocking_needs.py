@@ -22,7 +22,7 @@ from comity.attestation.evaluation.evaluation_context import (
 )
 from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.protocol.bodies.outcome import Need, OutcomeKind, merge_reasons
-from comity.protocol.limits import LIFT_SEARCH_MAX, LIFT_SET_MAX
+from comity.protocol.limits import UNBLOCK_SEARCH_MAX, UNBLOCK_SET_MAX
 from comity.protocol.serialization.encoding import encode
 
 _TIERS: Final = range(1, 4)
@@ -35,87 +35,101 @@ class DeferralExplanation:
     Attributes:
         lifts: minimal sets of needs, the smallest first. Empty if no class is deferred, or if no need that can be
             supposed would help.
-        complete: whether all sets of up to `LIFT_SET_MAX` needs were looked at within `LIFT_SEARCH_MAX`
+        complete: whether all sets of up to `UNBLOCK_SET_MAX` needs were looked at within `UNBLOCK_SEARCH_MAX`
             judgements.
     """
 
-    judgement: Evaluation | EvaluationFault
-    lifts: tuple[tuple[Need, ...], ...] = ()
+    evaluation: Evaluation | EvaluationFault
+    unblocking_sets: tuple[tuple[Need, ...], ...] = ()
     complete: bool = True
 
 
-def explain_deferral(case: EvaluationContext) -> DeferralExplanation:
+def explain_deferral(context: EvaluationContext) -> DeferralExplanation:
     """Judge a case, and find the smallest sets of needs that would lift its deferral.
 
     The suppositions that the case already contains apply to every judgement.
     """
-    judgement = evaluate_vote_request(case)
-    if isinstance(judgement, EvaluationFault) or not _list_deferred_groups(judgement):
-        return DeferralExplanation(judgement)
-    search = _UnblockingSearch(case, _list_deferred_groups(judgement))
-    search.collect_needs(judgement)
+    evaluation = evaluate_vote_request(context)
+    if isinstance(evaluation, EvaluationFault) or not _list_deferred_groups(evaluation):
+        return DeferralExplanation(evaluation)
+    search = _UnblockingSearch(context, _list_deferred_groups(evaluation))
+    search.collect_needs(evaluation)
     search.run()
-    return DeferralExplanation(judgement, tuple(search.lifts), complete=not search.exhausted)
+    return DeferralExplanation(evaluation, tuple(search.unblocking_sets), complete=not search.exhausted)
 
 
-def _list_deferred_groups(judgement: Evaluation) -> tuple[int, ...]:
-    return tuple(i for i, judged in enumerate(judgement.classes) if judged.outcome.mode is OutcomeKind.DEFER)
+def _list_deferred_groups(evaluation: Evaluation) -> tuple[int, ...]:
+    return tuple(
+        i
+        for i, group_evaluation in enumerate(evaluation.classes)
+        if group_evaluation.outcome.mode is OutcomeKind.DEFER
+    )
 
 
 class _UnblockingSearch:
     """Tries small sets of needs first, and then in the order of their bytes, so every peer finds the same lifts."""
 
     def __init__(self, case: EvaluationContext, deferred: tuple[int, ...]) -> None:
-        self.lifts: list[tuple[Need, ...]] = []
+        self.unblocking_sets: list[tuple[Need, ...]] = []
         self.exhausted = False
-        self._case = case
-        self._deferred = deferred
-        self._known: tuple[Need, ...] = ()
+        self._context = case
+        self._deferred_groups = deferred
+        self._known_needs: tuple[Need, ...] = ()
         self._tried: set[frozenset[bytes]] = set()
 
-    def collect_needs(self, judgement: Evaluation) -> None:
+    def collect_needs(self, evaluation: Evaluation) -> None:
         """Add the needs of a judgement to the known needs: meeting one need may lead to another."""
-        named = merge_reasons(*(judged.outcome.needs for judged in judgement.classes))
-        self._known = merge_reasons(
-            self._known, tuple(need for need in named if assume_need_met(need) is not None)
+        needs = merge_reasons(*(group_evaluation.outcome.needs for group_evaluation in evaluation.classes))
+        self._known_needs = merge_reasons(
+            self._known_needs, tuple(need for need in needs if assume_need_met(need) is not None)
         )
 
     def run(self) -> None:
         size = 1
-        while size <= LIFT_SET_MAX:
-            before = self._known
-            for chosen in combinations(before, size):
-                if not self._try_need_set(chosen):
+        while size <= UNBLOCK_SET_MAX:
+            before = self._known_needs
+            for candidate in combinations(before, size):
+                if not self._try_need_set(candidate):
                     return
             # New needs have smaller sets, too, that were not looked at.
-            size = 1 if self._known != before else size + 1
+            size = 1 if self._known_needs != before else size + 1
 
-    def _try_need_set(self, chosen: tuple[Need, ...]) -> bool:
+    def _try_need_set(self, candidate: tuple[Need, ...]) -> bool:
         """Look at one set, once. Returns whether the search may go on."""
-        key = frozenset(encode(need) for need in chosen)
-        if key in self._tried or any({encode(n) for n in lift} <= key for lift in self.lifts):
+        key = frozenset(encode(need) for need in candidate)
+        if key in self._tried or any(
+            {encode(n) for n in need_set} <= key for need_set in self.unblocking_sets
+        ):
             return True
-        if len(self._tried) == LIFT_SEARCH_MAX - 1:
+        if len(self._tried) == UNBLOCK_SEARCH_MAX - 1:
             # The first judgement is one of them.
             self.exhausted = True
             return False
         self._tried.add(key)
-        judgement = evaluate_vote_request(
-            replace(self._case, granted=merge_assumed(self._case.granted, assume_needs_met(chosen)))
+        evaluation = evaluate_vote_request(
+            replace(
+                self._context,
+                assumed_needs=merge_assumed(self._context.assumed_needs, assume_needs_met(candidate)),
+            )
         )
-        if isinstance(judgement, EvaluationFault):
+        if isinstance(evaluation, EvaluationFault):
             return True
-        if all(judgement.classes[i].outcome.mode.rank >= OutcomeKind.RESTRICT.rank for i in self._deferred):
-            self._add_unblocking_set(chosen, key)
+        if all(
+            evaluation.classes[i].outcome.mode.rank >= OutcomeKind.RESTRICT.rank
+            for i in self._deferred_groups
+        ):
+            self._add_unblocking_set(candidate, key)
         else:
-            self.collect_needs(judgement)
+            self.collect_needs(evaluation)
         return True
 
-    def _add_unblocking_set(self, chosen: tuple[Need, ...], key: frozenset[bytes]) -> None:
+    def _add_unblocking_set(self, candidate: tuple[Need, ...], key: frozenset[bytes]) -> None:
         """Keep a lift, and drop those that it makes superfluous."""
-        self.lifts = [lift for lift in self.lifts if not key <= {encode(need) for need in lift}]
-        self.lifts.append(chosen)
-        self.lifts.sort(key=lambda lift: (len(lift), [encode(need) for need in lift]))
+        self.unblocking_sets = [
+            need_set for need_set in self.unblocking_sets if not key <= {encode(need) for need in need_set}
+        ]
+        self.unblocking_sets.append(candidate)
+        self.unblocking_sets.sort(key=lambda need_set: (len(need_set), [encode(need) for need in need_set]))
 
 
 def assume_need_met(need: Need) -> AssumedNeeds | None:
@@ -125,8 +139,8 @@ def assume_need_met(need: Need) -> AssumedNeeds | None:
         case "approval" if isinstance(parameters.get("class"), str):
             return AssumedNeeds(approvals=frozenset({str(parameters["class"])}))
         case "code_review":
-            whose = str(parameters.get("class", "")), str(parameters.get("member", ""))
-            return AssumedNeeds(reviews=frozenset({whose}))
+            reviewer = str(parameters.get("class", "")), str(parameters.get("member", ""))
+            return AssumedNeeds(reviews=frozenset({reviewer}))
         case "tier" if parameters.get("at_least") in _TIERS:
             return AssumedNeeds(tier=int(parameters["at_least"]))
         case "fresh":
@@ -146,15 +160,15 @@ def assume_needs_met(needs: Iterable[Need]) -> AssumedNeeds:
     return reduce(merge_assumed, filter(None, map(assume_need_met, needs)), AssumedNeeds())
 
 
-def merge_assumed(one: AssumedNeeds, other: AssumedNeeds) -> AssumedNeeds:
+def merge_assumed(first: AssumedNeeds, second: AssumedNeeds) -> AssumedNeeds:
     """Merge two sets of suppositions. If the tiers differ, the higher one holds."""
     return AssumedNeeds(
-        approvals=one.approvals | other.approvals,
-        tier=max(one.tier, other.tier),
-        fresh=one.fresh or other.fresh,
-        weight=one.weight or other.weight,
-        ticket=one.ticket or other.ticket,
-        trust=one.trust | other.trust,
-        reviews=one.reviews | other.reviews,
-        inputs=one.inputs + other.inputs,
+        approvals=first.approvals | second.approvals,
+        tier=max(first.tier, second.tier),
+        fresh=first.fresh or second.fresh,
+        weight=first.weight or second.weight,
+        ticket=first.ticket or second.ticket,
+        trust=first.trust | second.trust,
+        reviews=first.reviews | second.reviews,
+        inputs=first.inputs + second.inputs,
     )

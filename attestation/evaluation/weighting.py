@@ -19,9 +19,9 @@ from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import Code, Natural, ShortText
 from comity.protocol.serialization.verified import AnyRecord
 
-ONE: Final = 1_000_000
+FULL_WEIGHT: Final = 1_000_000
 
-CONTINUITY: Final = 100_000
+CONTINUITY_WEIGHT: Final = 100_000
 """For a credential that continues an earlier one of the same subject, relied on beside it."""
 TIER_WEIGHTS: Final = (0, 100_000, 300_000, 500_000)
 """For the trust tier of the context: measured software adds little, a hardware root more."""
@@ -39,18 +39,18 @@ class WeightContribution(CanonicalStruct, frozen=True, order=True):
 
 def combine_weights(weights: list[int]) -> int:
     """1 - prod(1 - w) over the ascending list, floored at each step."""
-    doubt = ONE
+    doubt = FULL_WEIGHT
     for weight in sorted(weights):
-        doubt = doubt * (ONE - weight) // ONE
-    return ONE - doubt
+        doubt = doubt * (FULL_WEIGHT - weight) // FULL_WEIGHT
+    return FULL_WEIGHT - doubt
 
 
 def compute_intent_weight(
     chain: CredentialChain,
     taxonomy: Taxonomy,
     tier: int,
-    relied: Mapping[bytes, AnyRecord],
-    heard: Mapping[bytes, AnyRecord],
+    dependency_records: Mapping[bytes, AnyRecord],
+    corroborating_records: Mapping[bytes, AnyRecord],
     subjects: frozenset[bytes],
     observation_weight: int,
 ) -> tuple[int, tuple[WeightContribution, ...]]:
@@ -64,33 +64,39 @@ def compute_intent_weight(
         subjects: the ids that can be corroborated: the intent and its inputs.
         observation_weight: the weight that signed policy gives to the word of one member, in parts per million.
     """
-    supports: list[WeightContribution] = []
-    published = {entry.name: entry.weight for entry in taxonomy.classes}
-    name = max(chain.classes, key=lambda c: (published.get(c, 0), c))
-    supports.append(WeightContribution(code="authority_class", source=name, weight=published.get(name, 0)))
-    previous = chain.subject_credential.previous
-    earlier = relied.get(previous) if previous is not None else None
-    if earlier is not None and isinstance(earlier.body, Credential) and earlier.body.subject == chain.subject:
-        supports.append(WeightContribution(code="continuity", source=chain.subject, weight=CONTINUITY))
-    if tier:
-        supports.append(WeightContribution(code="tier", source=str(tier), weight=TIER_WEIGHTS[tier]))
-    word = min(observation_weight, OBSERVATION_WEIGHT_MAX)
-    supports.extend(
-        WeightContribution(code="observation", source=member, weight=word)
-        for member in _find_corroborating_members(heard, subjects)
+    contributions: list[WeightContribution] = []
+    class_weights = {entry.name: entry.weight for entry in taxonomy.classes}
+    name = max(chain.classes, key=lambda c: (class_weights.get(c, 0), c))
+    contributions.append(
+        WeightContribution(code="authority_class", source=name, weight=class_weights.get(name, 0))
     )
-    supports.sort()
-    return combine_weights([support.weight for support in supports]), tuple(supports)
+    previous = chain.subject_credential.previous
+    earlier = dependency_records.get(previous) if previous is not None else None
+    if earlier is not None and isinstance(earlier.body, Credential) and earlier.body.subject == chain.subject:
+        contributions.append(
+            WeightContribution(code="continuity", source=chain.subject, weight=CONTINUITY_WEIGHT)
+        )
+    if tier:
+        contributions.append(WeightContribution(code="tier", source=str(tier), weight=TIER_WEIGHTS[tier]))
+    member_weight = min(observation_weight, OBSERVATION_WEIGHT_MAX)
+    contributions.extend(
+        WeightContribution(code="observation", source=member, weight=member_weight)
+        for member in _find_corroborating_members(corroborating_records, subjects)
+    )
+    contributions.sort()
+    return combine_weights([contribution.weight for contribution in contributions]), tuple(contributions)
 
 
-def _find_corroborating_members(heard: Mapping[bytes, AnyRecord], subjects: frozenset[bytes]) -> set[str]:
+def _find_corroborating_members(
+    corroborating_records: Mapping[bytes, AnyRecord], subjects: frozenset[bytes]
+) -> set[str]:
     """The members that reported a passed check for one of the subjects. Each member counts once.
 
     A weight that such a record states for itself is not read: authors do not decide how much their word is worth.
     """
     return {
         record.member
-        for record in heard.values()
+        for record in corroborating_records.values()
         if isinstance(record.body, Observation | Verification)
         and record.header.outcome == "passed"
         and not subjects.isdisjoint(record.header.subject)

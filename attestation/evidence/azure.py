@@ -69,9 +69,9 @@ def extract_snp_report(evidence: bytes) -> bytes:
     return b""
 
 
-def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVerdict) -> None:
+def verify(quoted: HardwareEvidence, context: VerifierContext, verdict: EvidenceVerdict) -> None:
     try:
-        _verify_report_and_quote(quoted, given, verdict)
+        _verify_report_and_quote(quoted, context, verdict)
     except InvalidEvidenceError as error:
         if error.line.check == "form" and (
             b'"td_quote"' in quoted.report or extract_snp_report(quoted.report)[:1] == b"\x81"
@@ -81,7 +81,7 @@ def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVe
 
 
 def _verify_report_and_quote(
-    quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVerdict
+    quoted: HardwareEvidence, context: VerifierContext, verdict: EvidenceVerdict
 ) -> None:
     try:
         evidence = msgspec.json.decode(_require_shallow_json(quoted.report), type=_AzureEvidence)
@@ -104,7 +104,7 @@ def _verify_report_and_quote(
     # The header names the hash, but nobody signs the header.
     digests = [hashlib.new(name, runtime).digest() for name in ("sha256", "sha384", "sha512")]
     digest = next((hashed for hashed in digests if report.startswith(hashed, 0x50)), digests[0])
-    snp.verify_report(report, (vcek, *quoted.certificates), digest, given, verdict)
+    snp.verify_report(report, (vcek, *quoted.certificates), digest, context, verdict)
     if any(report[0x30:0x34]):
         raise InvalidEvidenceError(
             "machine",
@@ -119,5 +119,5 @@ def _verify_report_and_quote(
         )
     verdict.add_line("machine", "The report attests the virtual TPM that signed the quote.")
     attest = tpm.parse_tpm_quote(message)
-    compare_nonce(attest.nonce, given.nonce, verdict, 0 if attest.nonce == given.nonce else 64)
+    compare_nonce(attest.nonce, context.nonce, verdict, 0 if attest.nonce == context.nonce else 64)
     tpm.verify_registers(attest, values, 256, verdict)

@@ -1,6 +1,6 @@
 """Reads the bytes of evidence with a bounded cursor or as DER, and compares the evidence's nonce.
 
-The readers raise `UnsoundError` and nothing else.
+The readers raise `InvalidEvidenceError` and nothing else.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class DerValue:
 
     tag: int
     body: bytes
-    whole: bytes
+    encoded: bytes
 
 
 def read_der_value(data: bytes, at: int = 0) -> DerValue:
@@ -72,7 +72,7 @@ def split_der_values(data: bytes, *tags: int) -> list[DerValue]:
     at = 0
     while at < len(data):
         values.append(item := read_der_value(data, at))
-        at += len(item.whole)
+        at += len(item.encoded)
     if tags and [item.tag for item in values] != [*tags]:
         raise InvalidEvidenceError("form", "A value in a certificate has an unexpected type.")
     return values

@@ -36,11 +36,11 @@ _PKCS1: Final = {"1.2.840.113549.1.1.11": 256, "1.2.840.113549.1.1.12": 384, "1.
 _SHA2: Final = {"2.16.840.1.101.3.4.2.1": 256, "2.16.840.1.101.3.4.2.2": 384, "2.16.840.1.101.3.4.2.3": 512}
 _EC, _RSA, _PSS = "1.2.840.10045.2.1", "1.2.840.113549.1.1.1", "1.2.840.113549.1.1.10"
 _GENERAL_TIME, _VERSION, _EXTENSIONS = 0x18, 0xA0, 0xA3
-_TEXTS: Final = (0x0C, 0x13, 0x16)
+_STRING_TAGS: Final = (0x0C, 0x13, 0x16)
 """UTF8String, PrintableString and IA5String."""
 _PEM: Final = re.compile(rb"-----BEGIN [A-Z0-9 ]{1,32}-----([A-Za-z0-9+/\s]*+)[=\s]*+-----END")
 _PERCENT, _TIME = re.compile(rb"%([0-9A-Fa-f]{2})"), re.compile(rb"\d{8}(?:[01]\d|2[0-3])\d{4}Z")
-_UNREADABLE: Final = (InvalidEvidenceError, ValueError, LookupError)
+_PARSE_ERRORS: Final = (InvalidEvidenceError, ValueError, LookupError)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -56,17 +56,17 @@ class SignedX509:
         return self.not_before <= t <= self.not_after
 
     def is_signed_by(self, key: EvidenceKey) -> bool:
-        with suppress(*_UNREADABLE):
+        with suppress(*_PARSE_ERRORS):
             content, algorithm, bits = split_der_values(unwrap_der_value(self.der), SEQUENCE, SEQUENCE, BITS)
             name, signature = format_oid(read_der_value(algorithm.body).body), bits.body[1:]
-            if bits.body[0] or algorithm.whole not in content.body:
+            if bits.body[0] or algorithm.encoded not in content.body:
                 return False
             if isinstance(key, EcKey):
                 r, s = (
                     int.from_bytes(n.body)
                     for n in split_der_values(unwrap_der_value(signature), INTEGER, INTEGER)
                 )
-                return key.is_valid_signature(r, s, content.whole, _ECDSA[name])
+                return key.is_valid_signature(r, s, content.encoded, _ECDSA[name])
             if key and name == _PSS:
                 sha = _SHA2[
                     format_oid(
@@ -75,8 +75,8 @@ class SignedX509:
                         ).body
                     )
                 ]
-                return key.is_valid_signature(signature, content.whole, sha, salt=sha // 8)
-            return key is not None and key.is_valid_signature(signature, content.whole, _PKCS1[name])
+                return key.is_valid_signature(signature, content.encoded, sha, salt=sha // 8)
+            return key is not None and key.is_valid_signature(signature, content.encoded, _PKCS1[name])
         return False
 
 
@@ -90,13 +90,13 @@ class Certificate(SignedX509):
     key_digest: bytes
     extensions: Mapping[str, bytes]
 
-    def may_issue(self, below: int = 0) -> bool:
+    def may_issue(self, intermediates: int = 0) -> bool:
         """Say whether this is an authority that may have `below` more authorities between itself and a leaf."""
-        with suppress(*_UNREADABLE):
+        with suppress(*_PARSE_ERRORS):
             authority, *limit = split_der_values(unwrap_der_value(self.extensions["2.5.29.19"]))
             usage = self.extensions.get("2.5.29.15")
             may_sign = usage is None or bool(unwrap_der_value(usage, BITS)[1] & 4)
-            fits = all(below <= int.from_bytes(most.body) for most in limit)
+            fits = all(intermediates <= int.from_bytes(max_path_length.body) for max_path_length in limit)
             return authority.tag == byte_readers.BOOLEAN and any(authority.body) and may_sign and fits
         return False
 
@@ -108,7 +108,7 @@ class RevocationList(SignedX509):
 
 def get_common_name(name: bytes) -> bytes:
     """Return the common name in a subject or an issuer, or nothing."""
-    with suppress(*_UNREADABLE):
+    with suppress(*_PARSE_ERRORS):
         for part in split_der_values(unwrap_der_value(name)):
             kind, value = split_der_values(read_der_value(part.body).body)
             if kind.body == b"\x55\4\3":
@@ -119,7 +119,7 @@ def get_common_name(name: bytes) -> bytes:
 @lru_cache(maxsize=1024)
 def normalize_x509_name(name: bytes) -> tuple[tuple[bytes, ...], ...]:
     """A name as RFC 5280 compares it: without the kind of string, letter case in ASCII, and repeated spaces."""
-    with suppress(*_UNREADABLE):
+    with suppress(*_PARSE_ERRORS):
         return tuple(
             tuple(sorted(map(_normalize_name_attribute, split_der_values(part.body))))
             for part in split_der_values(unwrap_der_value(name))
@@ -129,8 +129,8 @@ def normalize_x509_name(name: bytes) -> tuple[tuple[bytes, ...], ...]:
 
 def _normalize_name_attribute(attribute: byte_readers.DerValue) -> bytes:
     kind, value = split_der_values(attribute.body)
-    return kind.whole + (
-        b"\0" + b" ".join(value.body.lower().split()) if value.tag in _TEXTS else value.whole
+    return kind.encoded + (
+        b"\0" + b" ".join(value.body.lower().split()) if value.tag in _STRING_TAGS else value.encoded
     )
 
 
@@ -167,26 +167,28 @@ def _parse_certificate_or_crl(der: bytes) -> Certificate | RevocationList:
         _, issuer, start, end, *rest = parts[parts[0].tag == INTEGER :]
         entries = split_der_values(rest[0].body) if rest and rest[0].tag == SEQUENCE else []
         serials = frozenset(int.from_bytes(read_der_value(entry.body).body) for entry in entries)
-        return RevocationList(der, issuer.whole, _parse_der_time(start), _parse_der_time(end), serials)
+        return RevocationList(der, issuer.encoded, _parse_der_time(start), _parse_der_time(end), serials)
     _, serial, _, issuer, validity, subject, info, *rest = parts
-    listed = split_der_values(unwrap_der_value(rest[-1].body)) if rest and rest[-1].tag == _EXTENSIONS else []
-    pairs = [split_der_values(extension.body) for extension in listed]
+    extension_values = (
+        split_der_values(unwrap_der_value(rest[-1].body)) if rest and rest[-1].tag == _EXTENSIONS else []
+    )
+    pairs = [split_der_values(extension.body) for extension in extension_values]
     extensions = {
         format_oid(pair[0].body): pair[-1].body for pair in pairs if pair[-1].tag == byte_readers.OCTETS
     }
     if len(extensions) != len(pairs):
         raise InvalidEvidenceError("form", "A certificate has a duplicate or malformed extension.")
     first, last = map(_parse_der_time, split_der_values(validity.body))
-    number, key, digest = int.from_bytes(serial.body), _parse_public_key(info.body), sha256(info.whole)
-    return Certificate(der, issuer.whole, first, last, number, subject.whole, key, digest, extensions)
+    number, key, digest = int.from_bytes(serial.body), _parse_public_key(info.body), sha256(info.encoded)
+    return Certificate(der, issuer.encoded, first, last, number, subject.encoded, key, digest, extensions)
 
 
 def iter_der_documents(data: bytes) -> Iterator[Certificate | RevocationList]:
     """Read certificates and lists in DER that follow each other, up to the first bytes that are neither."""
     at = 0
-    with suppress(*_UNREADABLE):
+    with suppress(*_PARSE_ERRORS):
         while at < len(data):
-            yield (document := _parse_certificate_or_crl(read_der_value(data, at).whole))
+            yield (document := _parse_certificate_or_crl(read_der_value(data, at).encoded))
             at += len(document.der)
 
 
@@ -214,8 +216,10 @@ class CertificatePool:
 
     def __init__(self, files: Iterable[bytes], more: Iterable[SignedX509] = ()) -> None:
         unique = {
-            document.der: document for read in (*map(parse_x509_file, files), more) for document in read
+            document.der: document
+            for documents in (*map(parse_x509_file, files), more)
+            for document in documents
         }
         ordered = [unique[der] for der in sorted(unique)]
         self.certificates = [document for document in ordered if isinstance(document, Certificate)]
-        self.lists = [document for document in ordered if isinstance(document, RevocationList)]
+        self.revocation_lists = [document for document in ordered if isinstance(document, RevocationList)]

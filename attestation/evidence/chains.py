@@ -26,8 +26,8 @@ from comity.protocol.decision_inputs.editions import Edition
 
 AUTHORITIES_MAX: Final = 8
 """Authorities between a leaf and its root. Intel's TPMs have five."""
-AUTHORITIES_MAX_OF_THE_THIRD: Final = 4
-_UPGRADE: Final = "This is supported after you run `comity coalition upgrade`."
+THIRD_EDITION_AUTHORITIES_MAX: Final = 4
+_UPGRADE_HINT: Final = "This is supported after you run `comity coalition upgrade`."
 
 STEPS_MAX: Final = 128
 """Certificates and signatures that one verification tries."""
@@ -42,22 +42,22 @@ class CertificateChain:
     """Certificates from the leaf to the root. `unlisted` are those whose issuer has no current revocation list."""
 
     certificates: tuple[Certificate, ...]
-    unlisted: tuple[Certificate, ...]
+    without_crl: tuple[Certificate, ...]
 
     @property
     def root(self) -> Certificate:
         return self.certificates[-1]
 
-    def report_root(self, verdict: EvidenceVerdict, maker: str, pinned: Container[bytes]) -> None:
+    def report_root(self, verdict: EvidenceVerdict, vendor: str, pinned: Container[bytes]) -> None:
         """Add the line that names the root."""
-        whose = (
-            f"{maker}'s root certificate"
+        root_description = (
+            f"{vendor}'s root certificate"
             if self.root.key_digest in pinned
-            else f"a manually added root certificate, not {maker}'s"
+            else f"a manually added root certificate, not {vendor}'s"
         )
         verdict.add_line(
             "chain",
-            f"The certificate chain ends at {quote_common_name(self.root.subject)}, which is {whose}.",
+            f"The certificate chain ends at {quote_common_name(self.root.subject)}, which is {root_description}.",
         )
 
 
@@ -68,7 +68,7 @@ class ChainSearch:
         self, pool: CertificatePool, roots: Container[bytes], t: int, edition: Edition = Edition.FOURTH
     ) -> None:
         self.pool, self.roots, self.t = pool, roots, t
-        self.is_fourth = edition >= Edition.FOURTH
+        self.has_fourth_edition = edition >= Edition.FOURTH
         self._steps = 0
         self._checked: dict[tuple[bytes, EvidenceKey], bool] = {}
 
@@ -83,18 +83,22 @@ class ChainSearch:
     def find_chain(self, leaf: Certificate) -> CertificateChain:
         """Return the first chain that is valid and not revoked, or raise the reason why there is none."""
         self.count_search_step()
-        gaps: list[str] = []
+        problems: list[str] = []
         failures: list[InvalidEvidenceError] = []
-        for path in self._iter_paths_to_root(leaf, 0, gaps):
+        for path in self._iter_paths_to_root(leaf, 0, problems):
             try:
-                unlisted = [link for link, issuer in pairwise(path) if not self._check_validity(link, issuer)]
-                return CertificateChain(path, tuple(unlisted))
+                without_crl = [
+                    link for link, issuer in pairwise(path) if not self._check_validity(link, issuer)
+                ]
+                return CertificateChain(path, tuple(without_crl))
             except InvalidEvidenceError as failure:
                 failures.append(failure)
-        raise failures[0] if failures else InvalidEvidenceError("chain", gaps[0])
+        raise failures[0] if failures else InvalidEvidenceError("chain", problems[0])
 
     def _is_same_name(self, name: bytes, other: bytes) -> bool:
-        return name == other or (self.is_fourth and normalize_x509_name(name) == normalize_x509_name(other))
+        return name == other or (
+            self.has_fourth_edition and normalize_x509_name(name) == normalize_x509_name(other)
+        )
 
     def _is_signed_by(self, signed: SignedX509, issuer: Certificate) -> bool:
         if (pair := (signed.der, issuer.key)) not in self._checked:
@@ -103,56 +107,56 @@ class ChainSearch:
         return self._checked[pair]
 
     def _iter_paths_to_root(
-        self, child: Certificate, below: int, gaps: list[str]
+        self, child: Certificate, intermediates: int, problems: list[str]
     ) -> Iterator[tuple[Certificate, ...]]:
         """Yield the signed paths to a root. A key checks a signature only after it has a path itself."""
-        most = AUTHORITIES_MAX if self.is_fourth else AUTHORITIES_MAX_OF_THE_THIRD
+        limit = AUTHORITIES_MAX if self.has_fourth_edition else THIRD_EDITION_AUTHORITIES_MAX
         pool = self.pool.certificates
         for issuer in [other for other in pool if self._is_same_name(other.subject, child.issuer)]:
             self.count_search_step()
             if issuer.key_digest in self.roots:
-                above: Iterable[tuple[Certificate, ...]] = [(issuer,)]
+                issuer_paths: Iterable[tuple[Certificate, ...]] = [(issuer,)]
             elif self._is_same_name(issuer.issuer, issuer.subject):
-                gaps.append(
+                problems.append(
                     f"The root certificate {quote_common_name(issuer.subject)} is not trusted (key"
                     f" {issuer.key_digest.hex()})."
                 )
                 continue
-            elif below >= most:
-                gap = f"The chain has more than {most} certificate authorities."
-                gaps.append(gap if self.is_fourth else f"{gap} {_UPGRADE}")
+            elif intermediates >= limit:
+                problem = f"The chain has more than {limit} certificate authorities."
+                problems.append(problem if self.has_fourth_edition else f"{problem} {_UPGRADE_HINT}")
                 continue
-            elif issuer.may_issue(below):
-                above = self._iter_paths_to_root(issuer, below + 1, gaps)
+            elif issuer.may_issue(intermediates):
+                issuer_paths = self._iter_paths_to_root(issuer, intermediates + 1, problems)
             else:
-                gaps.append(
+                problems.append(
                     f"{quote_common_name(issuer.subject)} is not authorized to issue the certificate"
                     f" {quote_common_name(child.subject)}."
                 )
                 continue
-            for path in above:
+            for path in issuer_paths:
                 if not self._is_signed_by(child, issuer):
-                    gaps.append(
+                    problems.append(
                         f"The certificate {quote_common_name(child.subject)} is not signed by"
                         f" {quote_common_name(child.issuer)}."
                     )
                     break
                 yield (child, *path)
-        if not gaps and any(
+        if not problems and any(
             normalize_x509_name(other.subject) == normalize_x509_name(child.issuer) for other in pool
         ):
-            gaps.append(
+            problems.append(
                 f"The name {quote_common_name(child.issuer)} is encoded in two different ways in the certificates."
-                f" {_UPGRADE}"
+                f" {_UPGRADE_HINT}"
             )
-        gaps.append(
+        problems.append(
             f"The certificate for the issuer {quote_common_name(child.issuer)} is missing. Add it as an endorsement."
         )
 
     def _check_validity(self, child: Certificate, issuer: Certificate) -> bool:
         """Raise if the certificate is revoked or not valid. Say whether a current list of its issuer is given."""
-        lists = [crl for crl in self.pool.lists if self._is_same_name(crl.issuer, child.issuer)]
-        if any(child.serial in crl.serials and self._is_signed_by(crl, issuer) for crl in lists):
+        crls = [crl for crl in self.pool.revocation_lists if self._is_same_name(crl.issuer, child.issuer)]
+        if any(child.serial in crl.serials and self._is_signed_by(crl, issuer) for crl in crls):
             raise InvalidEvidenceError(
                 "revocation", f"The certificate {quote_common_name(child.subject)} has been revoked."
             )
@@ -163,4 +167,4 @@ class ChainSearch:
                 f"The certificate {quote_common_name(child.subject)} is valid only {period}.",
                 depends_on_time=True,
             )
-        return any(crl.is_valid_at(self.t) and self._is_signed_by(crl, issuer) for crl in lists)
+        return any(crl.is_valid_at(self.t) and self._is_signed_by(crl, issuer) for crl in crls)

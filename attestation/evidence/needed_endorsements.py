@@ -17,7 +17,7 @@ from comity.attestation.evidence.certificates import (
     parse_certificates,
     parse_x509_file,
 )
-from comity.protocol.decision_inputs.evidence import QUOTED_BYTES_MAX, HardwareEvidence
+from comity.protocol.decision_inputs.evidence import HARDWARE_EVIDENCE_BYTES_MAX, HardwareEvidence
 from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.encoding import decode
 
@@ -26,7 +26,7 @@ def select_needed_endorsements(kind: str, blob: bytes, files: Sequence[bytes]) -
     """The places of the files that bring the evidence something which no earlier file has. The newest come first."""
     quoted = HardwareEvidence(b"")
     with suppress(DecodeError):
-        quoted = decode(blob, HardwareEvidence, QUOTED_BYTES_MAX)
+        quoted = decode(blob, HardwareEvidence, HARDWARE_EVIDENCE_BYTES_MAX)
     report = azure.extract_snp_report(quoted.report) if kind == "snp_vtpm" else quoted.report
     issuers = _collect_tpm_issuer_names(quoted, files) if kind == "tpm2" else None
     embedded = b"".join(x509.der for x509 in parse_certificates(report[report.find(b"-----BEGIN") :]))
@@ -36,22 +36,22 @@ def select_needed_endorsements(kind: str, blob: bytes, files: Sequence[bytes]) -
             return issuers is None or normalize_x509_name(document.issuer) in issuers
         if issuers is not None:
             return normalize_x509_name(document.subject) in issuers
-        return snp.CHIP not in document.extensions or snp.matches_report_chip(document, report)
+        return snp.CHIP_ID_EXTENSION not in document.extensions or snp.matches_report_chip(document, report)
 
-    brought: set[Hashable] = set()
-    places: list[int] = []
-    for place, file in enumerate(files):
+    covered: set[Hashable] = set()
+    indices: list[int] = []
+    for index, file in enumerate(files):
         parts, statements = tdx_collateral.unpack_collateral((file,))
         signed = filter(is_relevant, (document for part in parts for document in parse_x509_file(part)))
         contents = (statement.content for statement in statements)
-        brings: set[Hashable] = {
+        provided: set[Hashable] = {
             x509.der if isinstance(x509, Certificate) else x509.issuer for x509 in signed
         }
-        brings |= {(info.id, info.fmspc) for info in contents if info.fmspc.lower() in embedded.hex()}
-        if brings - brought:
-            brought |= brings
-            places.append(place)
-    return places
+        provided |= {(info.id, info.fmspc) for info in contents if info.fmspc.lower() in embedded.hex()}
+        if provided - covered:
+            covered |= provided
+            indices.append(index)
+    return indices
 
 
 def _collect_tpm_issuer_names(
@@ -61,10 +61,10 @@ def _collect_tpm_issuer_names(
     names = {normalize_x509_name(leaf.issuer) for leaf in CertificatePool(quoted.certificates).certificates}
     authorities = CertificatePool(files).certificates
     while (
-        more := {
+        new_names := {
             normalize_x509_name(ca.issuer) for ca in authorities if normalize_x509_name(ca.subject) in names
         }
         - names
     ):
-        names.update(more)
+        names.update(new_names)
     return names

@@ -43,8 +43,8 @@ def _read_cbor(cursor: ByteCursor, depth: int = 0) -> Any:
         return None
     kind, size = divmod(first, 32)
     open_ended = size == _OPEN and kind in (_ARRAY, _MAP)
-    known = kind in (_NUMBER, _BYTES, _TEXT, _ARRAY, _MAP) and (open_ended or size <= _SIZED + 3)
-    if not known or depth > _DEPTH_MAX:
+    is_supported = kind in (_NUMBER, _BYTES, _TEXT, _ARRAY, _MAP) and (open_ended or size <= _SIZED + 3)
+    if not is_supported or depth > _DEPTH_MAX:
         raise InvalidEvidenceError("form", "The document uses CBOR features that AWS does not generate.")
     if size >= _SIZED and not open_ended:
         size = cursor.read_uint_be(1 << size - _SIZED)
@@ -64,11 +64,11 @@ def _read_cbor(cursor: ByteCursor, depth: int = 0) -> Any:
     return dict(zip(values[::2], values[1::2], strict=True))
 
 
-def _decode_cbor_as(data: bytes, form: Any) -> Any:
+def _decode_cbor_as(data: bytes, schema: Any) -> Any:
     value = _read_cbor(cursor := ByteCursor(data, "The document"))
     cursor.require_end()
     try:
-        return msgspec.convert(value, form, builtin_types=(bytes,))
+        return msgspec.convert(value, schema, builtin_types=(bytes,))
     except msgspec.ValidationError:
         raise InvalidEvidenceError("form", "A field in the document is missing or malformed.") from None
 
@@ -96,7 +96,7 @@ def read_document_timestamp(report: bytes) -> int | None:
         return None
 
 
-def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVerdict) -> None:
+def verify(quoted: HardwareEvidence, context: VerifierContext, verdict: EvidenceVerdict) -> None:
     document, signed, signature = _parse_signed_document(quoted.report)
     if not (leaves := parse_certificates(document.certificate)):
         raise InvalidEvidenceError("form", "The document's certificate cannot be parsed.")
@@ -105,24 +105,24 @@ def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVe
         raise InvalidEvidenceError("signature", "The document's signature does not match its certificate.")
     verdict.add_line("signature", "The document's signature matches its certificate.")
     issued = document.timestamp // 1000
-    pool = CertificatePool((*document.cabundle, *given.endorsements))
-    walk = ChainSearch(pool, {*ROOTS, *given.roots}, issued, given.edition)
-    walk.find_chain(leaves[0]).report_root(verdict, "AWS", ROOTS)
-    if given.t - issued > AGE_MAX:
+    pool = CertificatePool((*document.cabundle, *context.endorsements))
+    search = ChainSearch(pool, {*ROOTS, *context.roots}, issued, context.edition)
+    search.find_chain(leaves[0]).report_root(verdict, "AWS", ROOTS)
+    if context.t - issued > AGE_MAX:
         raise InvalidEvidenceError(
             "chain",
-            f"The document is {given.t - issued} s old. Documents expire after 3 hours.",
+            f"The document is {context.t - issued} s old. Documents expire after 3 hours.",
             depends_on_time=True,
         )
-    if issued - given.t > AHEAD_MAX:
+    if issued - context.t > AHEAD_MAX:
         raise InvalidEvidenceError(
             "chain",
-            f"The document's timestamp is {issued - given.t} s ahead of the verification time. Check the"
+            f"The document's timestamp is {issued - context.t} s ahead of the verification time. Check the"
             " clocks.",
             depends_on_time=True,
         )
     verdict.add_line("chain", "The document is at most 3 hours old.")
-    compare_nonce(document.nonce or b"", given.nonce, verdict)
+    compare_nonce(document.nonce or b"", context.nonce, verdict)
     if not any(document.pcrs[0]):
         raise InvalidEvidenceError("debug", "The enclave is running in debug mode (register 0 is all zeros).")
     verdict.add_line("debug", "The enclave is not running in debug mode.")

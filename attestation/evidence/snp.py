@@ -24,22 +24,22 @@ _AMD: Final = "1.3.6.1.4.1.3704.1."
 _TCB: Final = {"3.1": 0x180, "3.2": 0x181, "3.3": 0x186, "3.8": 0x187}
 _TCB_TURIN: Final = {"3.1": 0x181, "3.2": 0x182, "3.3": 0x183, "3.8": 0x187, "3.9": 0x180}
 _MIGRATION, _DEBUG, _ALIAS_CHECK = 1 << 18, 1 << 19, 1 << 5
-_TO_LAUNCH: Final = 0x1F0 - 0x180
+_LAUNCH_TCB_OFFSET: Final = 0x1F0 - 0x180
 """From the reported firmware to the firmware at the launch of the guest, which has the same layout."""
-CHIP: Final = _AMD + "4"
+CHIP_ID_EXTENSION: Final = _AMD + "4"
 """The extension of a VCEK that names its chip."""
 
 
-def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVerdict) -> None:
-    verify_report(quoted.report, quoted.certificates, None, given, verdict)
-    compare_nonce(quoted.report[0x50:0x90], given.nonce, verdict, 64)
+def verify(quoted: HardwareEvidence, context: VerifierContext, verdict: EvidenceVerdict) -> None:
+    verify_report(quoted.report, quoted.certificates, None, context, verdict)
+    compare_nonce(quoted.report[0x50:0x90], context.nonce, verdict, 64)
 
 
 def verify_report(
     report: bytes,
     certificates: tuple[bytes, ...],
     report_data: bytes | None,
-    given: VerifierContext,
+    context: VerifierContext,
     verdict: EvidenceVerdict,
 ) -> None:
     """Check all of a report but the nonce. If `report_data` is given, the report has it, followed by zeros."""
@@ -53,9 +53,9 @@ def verify_report(
             "form", "This is not a signed SEV-SNP report in a supported version (2 to 5)."
         )
     verdict.add_line("form", f"This is a version {version} SEV-SNP report.")
-    pool = CertificatePool((*certificates, *given.endorsements))
-    walk = ChainSearch(pool, {*ROOTS, *given.roots}, given.t, given.edition)
-    chain = _find_signing_chain(report, r, s, signer, walk)
+    pool = CertificatePool((*certificates, *context.endorsements))
+    search = ChainSearch(pool, {*ROOTS, *context.roots}, context.t, context.edition)
+    chain = _find_signing_chain(report, r, s, signer, search)
     leaf = chain.certificates[0]
     product = ROOTS.get(chain.root.key_digest) or get_common_name(leaf.issuer).split(b"-")[-1].decode(
         "latin-1"
@@ -67,7 +67,7 @@ def verify_report(
             f" {signer} is the AMD key that signs the attestation report.",
         )
     chain.report_root(verdict, "AMD", ROOTS)
-    if chain.certificates[-2] in chain.unlisted:
+    if chain.certificates[-2] in chain.without_crl:
         verdict.add_line(
             "revocation",
             "No current AMD revocation list was provided, so a revoked certificate could go undetected.",
@@ -102,11 +102,11 @@ def verify_report(
         )
     verdict.boot["measurement"] = report[0x90:0xC0]
     numbers = [report[at] for at in _get_tcb_layout(leaf).values()]
-    if walk.is_fourth:
+    if search.has_fourth_edition:
         if any(host_data := report[0xC0:0xE0]):
             verdict.boot["host_data"] = host_data
         # A guest that was launched under older firmware may have been attacked then.
-        numbers = [min(report[at], report[at + _TO_LAUNCH]) for at in _get_tcb_layout(leaf).values()]
+        numbers = [min(report[at], report[at + _LAUNCH_TCB_OFFSET]) for at in _get_tcb_layout(leaf).values()]
         verdict.alias_check = bool(report[0x40] & _ALIAS_CHECK)
     verdict.firmware = f"{product.lower()}:" + ".".join(map(str, numbers))
 
@@ -115,22 +115,22 @@ def matches_report_chip(leaf: Certificate, report: bytes) -> bool:
     """Whether a VCEK may be that of a report's chip. A host may hide the chip."""
     chip = report[0x1A0:0x1E0]
     # Some certificates have two bytes of DER before the 64 bytes of the chip. Turin has 8 bytes.
-    return not any(chip) or leaf.extensions[CHIP][-64:] in (chip, chip[:8])
+    return not any(chip) or leaf.extensions[CHIP_ID_EXTENSION][-64:] in (chip, chip[:8])
 
 
 def _matches_report_firmware(leaf: Certificate, report: bytes) -> bool:
-    places = _get_tcb_layout(leaf).items()
-    return all(leaf.extensions.get(_AMD + oid, b"")[-1:] == report[at : at + 1] for oid, at in places)
+    offsets = _get_tcb_layout(leaf).items()
+    return all(leaf.extensions.get(_AMD + oid, b"")[-1:] == report[at : at + 1] for oid, at in offsets)
 
 
 def _get_tcb_layout(leaf: Certificate) -> dict[str, int]:
     return _TCB_TURIN if _AMD + "3.9" in leaf.extensions else _TCB
 
 
-def _find_signing_chain(report: bytes, r: int, s: int, signer: str, walk: ChainSearch) -> CertificateChain:
+def _find_signing_chain(report: bytes, r: int, s: int, signer: str, search: ChainSearch) -> CertificateChain:
     """Choose the certificate by chip and firmware. A host may hide the chip: then the signature chooses."""
-    mark, chip = _AMD + ("4" if signer == "VCEK" else "5"), report[0x1A0:0x1E0]
-    leaves = [leaf for leaf in walk.pool.certificates if mark in leaf.extensions]
+    extension_id, chip = _AMD + ("4" if signer == "VCEK" else "5"), report[0x1A0:0x1E0]
+    leaves = [leaf for leaf in search.pool.certificates if extension_id in leaf.extensions]
     if not leaves:
         raise InvalidEvidenceError(
             "chain",
@@ -140,11 +140,11 @@ def _find_signing_chain(report: bytes, r: int, s: int, signer: str, walk: ChainS
     if signer == "VCEK":
         leaves = [leaf for leaf in leaves if matches_report_chip(leaf, report)]
     if not leaves:
-        wanted = chip if any(chip[8:]) else chip[:8]
+        chip_id = chip if any(chip[8:]) else chip[:8]
         raise InvalidEvidenceError(
             "machine",
             "None of the VCEK certificates match this chip. AMD issues a separate VCEK (signing key)"
-            f" certificate for each processor. Add the certificate for chip {wanted.hex()}.",
+            f" certificate for each processor. Add the certificate for chip {chip_id.hex()}.",
         )
     leaves = [leaf for leaf in leaves if _matches_report_firmware(leaf, report)]
     failure = InvalidEvidenceError("signature", f"The report is not signed by the {signer}.")
@@ -155,10 +155,10 @@ def _find_signing_chain(report: bytes, r: int, s: int, signer: str, walk: ChainS
             f" The {signer} is the key that signs attestation reports, and it changes with the firmware.",
         )
     for leaf in leaves:
-        walk.count_search_step()
+        search.count_search_step()
         if isinstance(leaf.key, EcKey) and leaf.key.is_valid_signature(r, s, report[:0x2A0], 384):
             try:
-                return walk.find_chain(leaf)
+                return search.find_chain(leaf)
             except InvalidEvidenceError as error:
                 failure = error
     raise failure

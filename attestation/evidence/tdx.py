@@ -33,14 +33,14 @@ def _read_final_section(cursor: ByteCursor, kind: int) -> ByteCursor:
             "The quote does not contain its PCK certificates. A quote (the signed attestation report) needs"
             " them to prove that it comes from an Intel processor.",
         )
-    part = ByteCursor(cursor.read_bytes(cursor.read_uint_le(4)), cursor.name)
+    section = ByteCursor(cursor.read_bytes(cursor.read_uint_le(4)), cursor.name)
     cursor.require_end()
-    return part
+    return section
 
 
-def _check_quoting_enclave(enclave: bytes, key: bytes, bound: bytes) -> None:
+def _check_quoting_enclave(enclave: bytes, key: bytes, auth_data: bytes) -> None:
     """Check that the report covers the attestation key and comes from Intel's production enclave."""
-    if enclave[320:] != sha256(key + bound) + bytes(32):
+    if enclave[320:] != sha256(key + auth_data) + bytes(32):
         raise InvalidEvidenceError(
             "machine",
             "The attestation key and the PCK come from different machines. The PCK is the key that Intel"
@@ -54,7 +54,7 @@ def _check_quoting_enclave(enclave: bytes, key: bytes, bound: bytes) -> None:
         )
 
 
-def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVerdict) -> None:
+def verify(quoted: HardwareEvidence, context: VerifierContext, verdict: EvidenceVerdict) -> None:
     cursor = ByteCursor(quoted.report, "The quote")
     version, key_type, tee, _ = (cursor.read_uint_le(size) for size in (2, 2, 4, 40))
     kind, size = (2, 584) if version == 4 else (cursor.read_uint_le(2), cursor.read_uint_le(4))  # noqa: PLR2004
@@ -69,7 +69,7 @@ def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVe
     if any(quoted.report[cursor.at :]):
         cursor.require_end()
     signature, key, rest = rest.read_bytes(64), rest.read_bytes(64), _read_final_section(rest, _ENCLAVE_DATA)
-    enclave, enclave_signature, bound = (
+    enclave, enclave_signature, auth_data = (
         rest.read_bytes(384),
         rest.read_bytes(64),
         rest.read_bytes(rest.read_uint_le(2)),
@@ -82,9 +82,11 @@ def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVe
         )
     verdict.add_line("form", f"This is a version {version} TDX quote.")
 
-    files, statements = tdx_collateral.unpack_collateral((*quoted.certificates, *given.endorsements))
-    walk = ChainSearch(CertificatePool(files, certificates), {*ROOTS, *given.roots}, given.t, given.edition)
-    chain = walk.find_chain(certificates[0])
+    files, statements = tdx_collateral.unpack_collateral((*quoted.certificates, *context.endorsements))
+    search = ChainSearch(
+        CertificatePool(files, certificates), {*ROOTS, *context.roots}, context.t, context.edition
+    )
+    chain = search.find_chain(certificates[0])
     chain.report_root(verdict, "Intel", ROOTS)
     if not is_valid_raw_ecdsa(certificates[0].key, enclave_signature, enclave, 256):
         raise InvalidEvidenceError(
@@ -93,7 +95,7 @@ def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVe
             " processor. The quoting enclave is the Intel component that signs attestation evidence, so the"
             " evidence cannot be trusted.",
         )
-    _check_quoting_enclave(enclave, key, bound)
+    _check_quoting_enclave(enclave, key, auth_data)
     verdict.add_line("machine", "Intel's quoting enclave on this machine certifies the attestation key.")
     if not is_valid_raw_ecdsa(EcKey(256, b"\4" + key), signature, signed, 256):
         raise InvalidEvidenceError(
@@ -102,13 +104,13 @@ def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVe
             " and it cannot be trusted without a valid signature.",
         )
     verdict.add_line("signature", "The quote is signed by its attestation key.")
-    compare_nonce(body[520:584], given.nonce, verdict, 64)
+    compare_nonce(body[520:584], context.nonce, verdict, 64)
     _check_attributes(body, verdict)
     registers = [body[at : at + 48] for at in range(328, 520, 48)]
     if quoted.event_log:
         event_log.replay_event_log(quoted.event_log, registers, verdict)
-    tdx_collateral.evaluate_tdx_firmware(statements, walk, chain, body, enclave, verdict)
-    if chain.unlisted:
+    tdx_collateral.evaluate_tdx_firmware(statements, search, chain, body, enclave, verdict)
+    if chain.without_crl:
         verdict.add_line(
             "revocation",
             "Add the current revocation lists for Intel's root CA and PCK CA.",
@@ -118,7 +120,7 @@ def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVe
     else:
         verdict.add_line("revocation", "None of the certificates are on the current revocation lists.")
     verdict.boot.update(mrtd=body[136:184], rtmr0=registers[0], rtmr1=registers[1], rtmr2=registers[2])
-    if walk.is_fourth and any(configuration := body[184:232]):
+    if search.has_fourth_edition and any(configuration := body[184:232]):
         verdict.boot["mrconfigid"] = configuration
     verdict.registers["rtmr3"] = registers[3]
 

@@ -116,20 +116,22 @@ def _parse_endorsement(data: bytes) -> tuple[list[bytes], list[CollateralStateme
         files = [bytes.fromhex(value) for name, value in texts.items() if name.endswith("_crl")]
         files += [value.encode() for name, value in texts.items() if name.endswith("_chain")]
         return files, [
-            CollateralStatement(decode(body, type=_CollateralContent), body, bytes.fromhex(by))
-            for body, by in pairs
+            CollateralStatement(decode(body, type=_CollateralContent), body, bytes.fromhex(signature_hex))
+            for body, signature_hex in pairs
         ]
     return [data], []
 
 
 def unpack_collateral(endorsements: Iterable[bytes]) -> tuple[list[bytes], list[CollateralStatement]]:
-    read = [_parse_endorsement(data) for data in set(endorsements)]
-    return [file for files, _ in read for file in files], [one for _, part in read for one in part]
+    parsed = [_parse_endorsement(data) for data in set(endorsements)]
+    return [file for files, _ in parsed for file in files], [
+        statement for _, part in parsed for statement in part
+    ]
 
 
 def evaluate_tdx_firmware(
     statements: list[CollateralStatement],
-    walk: ChainSearch,
+    search: ChainSearch,
     chain: CertificateChain,
     body: bytes,
     qe: bytes,
@@ -139,17 +141,17 @@ def evaluate_tdx_firmware(
     fmspc, pce, numbers = _parse_pck_platform(chain.certificates[0])
     signers: list[EvidenceKey] = []
     root = chain.root.key
-    for certificate in walk.pool.certificates:
+    for certificate in search.pool.certificates:
         with suppress(InvalidEvidenceError):
             is_signer = get_common_name(certificate.subject) == _SIGNER
-            if is_signer and walk.find_chain(certificate).certificates[1].key == root:
+            if is_signer and search.find_chain(certificate).certificates[1].key == root:
                 signers.append(certificate.key)
-    wanted = f"TDX {fmspc} {pce}".upper()
-    fitting = [stated for stated in statements if stated.content.format_platform_id() == wanted]
-    if info := _select_signed_statement(fitting, signers, walk, f"TCB info for FMSPC {fmspc}", verdict):
+    expected = f"TDX {fmspc} {pce}".upper()
+    matching = [statement for statement in statements if statement.content.format_platform_id() == expected]
+    if info := _select_signed_statement(matching, signers, search, f"TCB info for FMSPC {fmspc}", verdict):
         # If the module has a major version, its own identity judges the first two numbers.
         start = 2 if body[1] else 0
-        _check_tcb_level("The platform", info, [*numbers, *body[start:16], 0], walk, verdict, start)
+        _check_tcb_level("The platform", info, [*numbers, *body[start:16], 0], search, verdict, start)
         modules = {module.id.upper(): module for module in info.tdx_module_identities if start}
         module = modules.get(f"TDX_{body[1]:02X}", info.tdx_module)
         if not module.matches_signer_and_attributes(body[64:112], body[112:120]):
@@ -159,9 +161,9 @@ def evaluate_tdx_firmware(
                 " the VM, and the TCB info is Intel's signed list of recognized firmware.",
             )
         if start:
-            _check_tcb_level("The TDX module", module, [0, body[0]], walk, verdict)
-    fitting = [stated for stated in statements if stated.content.id == "TD_QE"]
-    if identity := _select_signed_statement(fitting, signers, walk, "quoting enclave identity", verdict):
+            _check_tcb_level("The TDX module", module, [0, body[0]], search, verdict)
+    matching = [statement for statement in statements if statement.content.id == "TD_QE"]
+    if identity := _select_signed_statement(matching, signers, search, "quoting enclave identity", verdict):
         number, svn = int.from_bytes(qe[256:258], "little"), int.from_bytes(qe[258:260], "little")
         selected = _matches_under_mask(qe[16:20], identity.miscselect_mask, identity.miscselect)
         if not (
@@ -174,7 +176,7 @@ def evaluate_tdx_firmware(
                 "The quoting enclave does not match the identity published by Intel. This component signs"
                 " the attestation evidence, so the evidence cannot be trusted.",
             )
-        _check_tcb_level("The quoting enclave", identity, [0, svn], walk, verdict)
+        _check_tcb_level("The quoting enclave", identity, [0, svn], search, verdict)
 
 
 def _parse_sgx_fields(data: bytes) -> dict[str, bytes]:
@@ -198,18 +200,20 @@ def _parse_pck_platform(pck: Certificate) -> tuple[str, str, list[int]]:
 def _select_signed_statement(
     statements: list[CollateralStatement],
     keys: list[EvidenceKey],
-    walk: ChainSearch,
+    search: ChainSearch,
     name: str,
     verdict: EvidenceVerdict,
 ) -> _CollateralContent | None:
     """Return the newest signed statement, and prefer those valid now. An expired one can still say `Revoked`."""
     ranked = sorted(
-        statements, key=lambda stated: (stated.content.get_sort_key(walk.t), stated[1:]), reverse=True
+        statements,
+        key=lambda statement: (statement.content.get_sort_key(search.t), statement[1:]),
+        reverse=True,
     )
     for (content, signed, signature), key in product(ranked, keys):
-        walk.count_search_step()
+        search.count_search_step()
         if is_valid_raw_ecdsa(key, signature, signed, 256):
-            if not content.get_sort_key(walk.t)[0]:
+            if not content.get_sort_key(search.t)[0]:
                 period = f"from {content.issue_date:%F %T} to {content.next_update:%F %T} UTC"
                 verdict.add_line(
                     "firmware",
@@ -226,27 +230,31 @@ def _select_signed_statement(
     return None
 
 
-def _matches_under_mask(value: bytes, mask: str, wanted: str) -> bool:
-    return bool(mask) and int.from_bytes(value) & int(mask, 16) == int(wanted, 16)
+def _matches_under_mask(value: bytes, mask: str, expected: str) -> bool:
+    return bool(mask) and int.from_bytes(value) & int(mask, 16) == int(expected, 16)
 
 
 def _check_tcb_level(
     name: str,
     identity: _Identity,
-    reached: list[int],
-    walk: ChainSearch,
+    actual_versions: list[int],
+    search: ChainSearch,
     verdict: EvidenceVerdict,
     start: int = 0,
 ) -> None:
     """Add the status of the highest level whose numbers are all reached."""
     levels = [(level.tcb.list_security_versions(start), level.tcb_status) for level in identity.tcb_levels]
-    met = [level for level in levels if len(level[0]) == len(reached) and all(map(ge, reached, level[0]))]
-    status = max(met, key=lambda level: level[0])[1] if met else None
+    satisfied = [
+        level
+        for level in levels
+        if len(level[0]) == len(actual_versions) and all(map(ge, actual_versions, level[0]))
+    ]
+    status = max(satisfied, key=lambda level: level[0])[1] if satisfied else None
     if status == "Revoked":
         raise InvalidEvidenceError(
             "firmware", f"{name} is running firmware that Intel has revoked. Update the firmware."
         )
-    if status is None and walk.is_fourth:
+    if status is None and search.has_fourth_edition:
         raise InvalidEvidenceError(
             "firmware",
             f"{name} does not meet any of Intel's TCB levels (the firmware security versions that Intel"

@@ -37,13 +37,13 @@ _ATTRIBUTES: Final = 0x50032
 _DECRYPT: Final = 0x20000
 _SELECTION_BYTES_MAX: Final = 8
 
-HARDWARE_MAKERS: Final = frozenset(
+HARDWARE_VENDORS: Final = frozenset(
     "amd atml brcm csco flys hisi hpe hpi ifx intc len nsg nsm ntc ntz qcom rocc seal sece smsc smsn sns stm txn wec".split()  # noqa: E501, SIM905
 )
 """The makers of chips and of TPMs in processors, by TCG's vendor id."""
-SOFTWARE_MAKERS: Final = frozenset({"amzn", "goog", "ibm", "msft", "qemu", "vmw"})
-_MAKER: Final = re.compile(rb"\x06\x05\x67\x81\x05\x02\x01[\x0c\x13]\x0bid:([0-9A-Fa-f]{8})")
-_DATED: Final = re.compile(r"20[1-3]\d(0\d|1[0-2])[0-3]\d")
+SOFTWARE_VENDORS: Final = frozenset({"amzn", "goog", "ibm", "msft", "qemu", "vmw"})
+_VENDOR_ID: Final = re.compile(rb"\x06\x05\x67\x81\x05\x02\x01[\x0c\x13]\x0bid:([0-9A-Fa-f]{8})")
+_DATE_VERSION: Final = re.compile(r"20[1-3]\d(0\d|1[0-2])[0-3]\d")
 """TCG's reference code, and so libtpms and the simulators of IBM and Microsoft, has a date as its firmware version."""
 
 
@@ -150,12 +150,14 @@ def _check_signature(quoted: HardwareEvidence) -> int:
     parts = [_read_sized_buffer(cursor) for _ in range(2 if scheme == _ECDSA else 1)]
     cursor.require_end()
     if isinstance(key, EcKey):
-        good = key.is_valid_signature(int.from_bytes(parts[0]), int.from_bytes(parts[1]), quoted.report, sha)
+        is_valid = key.is_valid_signature(
+            int.from_bytes(parts[0]), int.from_bytes(parts[1]), quoted.report, sha
+        )
     else:
         # A TPM's salt is as long as the hash, or as long as the key allows.
         salts = (sha // 8, len(parts[0]) - sha // 8 - 2) if scheme == _RSAPSS else (None,)
-        good = any(key.is_valid_signature(parts[0], quoted.report, sha, salt) for salt in salts)
-    if not good:
+        is_valid = any(key.is_valid_signature(parts[0], quoted.report, sha, salt) for salt in salts)
+    if not is_valid:
         raise InvalidEvidenceError(
             "signature",
             "The quote is not signed by the attestation key. A quote is the TPM's report of the machine's"
@@ -170,33 +172,33 @@ def _get_certificate_names(certificate: Certificate | None) -> bytes:
 
 
 def _get_tpm_vendor(certificate: Certificate | None) -> str:
-    match = _MAKER.search(_get_certificate_names(certificate))
+    match = _VENDOR_ID.search(_get_certificate_names(certificate))
     name = bytes.fromhex(match[1].decode()).rstrip(b"\0 ").lower() if match else b""
     return name.decode() if name.isalnum() else "unknown"
 
 
 def _evaluate_tpm_vendor(
-    quoted: HardwareEvidence, attest: TpmQuote, leaf: Certificate | None, given: VerifierContext
+    quoted: HardwareEvidence, attest: TpmQuote, leaf: Certificate | None, context: VerifierContext
 ) -> tuple[str, int]:
     """A sentence and a tier: 2 for a certified hardware TPM with proven firmware, 0 if it is revoked, otherwise 1."""
-    maker, root, gap = _get_tpm_vendor(leaf), "", "It has no endorsement certificate."
+    vendor, root, problem = _get_tpm_vendor(leaf), "", "It has no endorsement certificate."
     try:
         if leaf:
-            pool = CertificatePool((*quoted.certificates, *given.endorsements))
-            walk = ChainSearch(pool, given.roots, given.t, given.edition)
-            root = quote_common_name(walk.find_chain(leaf).root.subject)
+            pool = CertificatePool((*quoted.certificates, *context.endorsements))
+            search = ChainSearch(pool, context.roots, context.t, context.edition)
+            root = quote_common_name(search.find_chain(leaf).root.subject)
     except InvalidEvidenceError as error:
         if error.line.check == "revocation":
             return error.line.text, 0
-        gap = error.line.text
-    if _DATED.fullmatch(version := f"{attest.firmware >> 32:08x}"):
+        problem = error.line.text
+    if _DATE_VERSION.fullmatch(version := f"{attest.firmware >> 32:08x}"):
         return f"This is a software TPM: its firmware version, {version}, identifies a simulator.", 1
-    if maker in SOFTWARE_MAKERS or b"swtpm" in _get_certificate_names(leaf).lower():
+    if vendor in SOFTWARE_VENDORS or b"swtpm" in _get_certificate_names(leaf).lower():
         return "This is a software TPM: its certificate identifies swtpm or a virtual TPM vendor.", 1
     if not root:
-        return f"There is no proof that this is a hardware TPM. {gap}", 1
-    if maker not in HARDWARE_MAKERS:
-        return f"The vendor in the endorsement certificate is not a known hardware TPM vendor: {maker}.", 1
+        return f"There is no proof that this is a hardware TPM. {problem}", 1
+    if vendor not in HARDWARE_VENDORS:
+        return f"The vendor in the endorsement certificate is not a known hardware TPM vendor: {vendor}.", 1
     # Outside of the endorsement and platform hierarchies, a TPM adds a secret number to its firmware version.
     if attest.signer != b"\0\x0b" + sha256(_ENDORSEMENT + b"\0\x0b" + sha256(quoted.key)):
         return (
@@ -207,20 +209,20 @@ def _evaluate_tpm_vendor(
             1,
         )
     return (
-        f"The manually added root certificate {root} certifies this as a hardware TPM from {maker.upper()}.",
+        f"The manually added root certificate {root} certifies this as a hardware TPM from {vendor.upper()}.",
         2,
     )
 
 
-def verify(quoted: HardwareEvidence, given: VerifierContext, verdict: EvidenceVerdict) -> None:
+def verify(quoted: HardwareEvidence, context: VerifierContext, verdict: EvidenceVerdict) -> None:
     attest = parse_tpm_quote(quoted.report)
     verdict.add_line("form", "The evidence is a TPM 2.0 quote.")
     sha = _check_signature(quoted)
     verdict.add_line(
         "signature", "The quote is signed by the attestation key, which is a restricted signing key."
     )
-    compare_nonce(attest.nonce, given.nonce, verdict)
+    compare_nonce(attest.nonce, context.nonce, verdict)
     verify_registers(attest, quoted.registers, sha, verdict)
     leaf = next(iter(parse_certificates(quoted.certificates[0])), None) if quoted.certificates else None
     verdict.firmware = f"tpm-{_get_tpm_vendor(leaf)}:{attest.firmware}"
-    verdict.add_line("maker", *_evaluate_tpm_vendor(quoted, attest, leaf, given))
+    verdict.add_line("maker", *_evaluate_tpm_vendor(quoted, attest, leaf, context))

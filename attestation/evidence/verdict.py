@@ -114,52 +114,52 @@ def compute_platform_digest(kind: str, verdict: EvidenceVerdict) -> bytes:
     return sha256(encode({"boot": verdict.boot, "domain": "comity platform v1", "type": kind}))
 
 
-def validate_firmware_minimums(kind: str, least: Iterable[str]) -> None:
+def validate_firmware_minimums(kind: str, minimums: Iterable[str]) -> None:
     """Check that people have named lowest versions which a verifier of this kind could find.
 
     Raises:
         ConfigError: one is malformed, or the maker's collateral judges the firmware.
     """
-    for minimum in least:
+    for minimum in minimums:
         if kind not in _FIRMWARE:
             raise ConfigError(
                 f"--firmware does not apply to {kind}, because its firmware is evaluated only against the"
                 " vendor's data."
             )
         if not re.fullmatch(_FIRMWARE[kind], minimum.lower()):
-            like = (
+            example = (
                 "tpm-ifx:NUMBER" if kind == "tpm2" else "milan:3.0.8.115, genoa:N.N.N.N, or turin:N.N.N.N.N"
             )
             raise ConfigError(
                 f"Invalid --firmware value {minimum!r:.80}. Use the format that `comity evidence check`"
-                f" prints, such as {like}."
+                f" prints, such as {example}."
             )
 
 
-def check_firmware_requirements(verdict: EvidenceVerdict, least: Iterable[str]) -> list[CheckLine]:
+def check_firmware_requirements(verdict: EvidenceVerdict, minimums: Iterable[str]) -> list[CheckLine]:
     """The lines on what a publisher demands of the firmware."""
-    versions = list(least)
+    versions = list(minimums)
     if verdict.alias_check is None or ALIAS_CHECK not in map(str.lower, versions):
         return [check_firmware_version(verdict.firmware, versions)] if verdict.firmware else []
     line = check_firmware_version(
         verdict.firmware, [entry for entry in versions if entry.lower() != ALIAS_CHECK]
     )
-    tier, done = (TIER_MAX, "has") if verdict.alias_check else (2, "has not")
-    return [line, CheckLine("firmware", tier, f"The machine {done} checked its memory for aliases.")]
+    tier, verb = (TIER_MAX, "has") if verdict.alias_check else (2, "has not")
+    return [line, CheckLine("firmware", tier, f"The machine {verb} checked its memory for aliases.")]
 
 
-def check_firmware_version(firmware: str, least: Iterable[str]) -> CheckLine:
+def check_firmware_version(firmware: str, minimums: Iterable[str]) -> CheckLine:
     """Allow every tier if no lowest version is named, or one is reached. Otherwise allow tier 2, or 1 for a TPM."""
     name, _, version = firmware.lower().partition(":")
-    if not (listed := sorted(least)):
+    if not (sorted_minimums := sorted(minimums)):
         return CheckLine("firmware", TIER_MAX, f"The firmware is {firmware}. No minimum version is set.")
-    named = [minimum for minimum in listed if minimum.lower().partition(":")[0] == name]
+    same_type = [minimum for minimum in sorted_minimums if minimum.lower().partition(":")[0] == name]
     actual = [int(number) for number in version.split(".")]
-    for minimum in named:
-        wanted = minimum.partition(":")[2].split(".")
-        if len(wanted) == len(actual) and all(
-            low.isascii() and low.isdecimal() and int(low) <= have
-            for low, have in zip(wanted, actual, strict=True)
+    for minimum in same_type:
+        required = minimum.partition(":")[2].split(".")
+        if len(required) == len(actual) and all(
+            required_part.isascii() and required_part.isdecimal() and int(required_part) <= actual_part
+            for required_part, actual_part in zip(required, actual, strict=True)
         ):
             return CheckLine(
                 "firmware",
@@ -168,9 +168,9 @@ def check_firmware_version(firmware: str, least: Iterable[str]) -> CheckLine:
             )
     # An outdated TPM has nothing else that would make it a root of trust.
     tier = 1 if name.startswith("tpm") else 2
-    flaw = (
-        f"is older than the minimum version {named[0]}"
-        if named
-        else f"is not the same type as the minimum version {listed[0]}"
+    problem = (
+        f"is older than the minimum version {same_type[0]}"
+        if same_type
+        else f"is not the same type as the minimum version {sorted_minimums[0]}"
     )
-    return CheckLine("firmware", tier, f"The firmware {firmware} {flaw}.")
+    return CheckLine("firmware", tier, f"The firmware {firmware} {problem}.")

@@ -14,20 +14,20 @@ from comity.protocol.decision_inputs.evidence import Hardware, HardwareEvidence
 
 _MODULES: Final = {"tpm2": "tpm", "snp": "snp", "snp_vtpm": "azure", "tdx": "tdx", "nitro": "nitro"}
 _SNP_IGNORED: Final = "HOST_DATA, the firmware version at launch, and `--firmware alias-check`"
-_IGNORED_EARLIER: Final = {"snp": _SNP_IGNORED, "snp_vtpm": _SNP_IGNORED, "tdx": "MRCONFIGID"}
-_FIRMWARE_ALONE: Final = (
+_IGNORED_BEFORE_FOURTH_EDITION: Final = {"snp": _SNP_IGNORED, "snp_vtpm": _SNP_IGNORED, "tdx": "MRCONFIGID"}
+_FIRMWARE_ONLY_CAVEAT: Final = (
     "a SEV-SNP measurement covers the kernel and initrd only with measured direct boot. Otherwise it covers"
     " only the firmware, and every machine with that firmware has the same platform digest regardless of"
     " what is on its disk"
 )
 
 
-def verify_evidence(kind: Hardware, quoted: HardwareEvidence, given: VerifierContext) -> EvidenceVerdict:
+def verify_evidence(kind: Hardware, quoted: HardwareEvidence, context: VerifierContext) -> EvidenceVerdict:
     """Verify evidence of one kind. Bad bytes never raise: they give a line of tier 0."""
     verifier = import_module(f"comity.attestation.evidence.{_MODULES[kind]}")
     verdict = EvidenceVerdict()
     try:
-        verifier.verify(quoted, given, verdict)
+        verifier.verify(quoted, context, verdict)
     except InvalidEvidenceError as error:
         verdict.lines.append(error.line)
     except (ValueError, LookupError, TypeError, ArithmeticError) as error:
@@ -38,10 +38,10 @@ def verify_evidence(kind: Hardware, quoted: HardwareEvidence, given: VerifierCon
 
 def list_platform_caveats(kind: str, edition: Edition) -> list[str]:
     """Facts that a platform of this kind does not cover, and that a publisher has to know."""
-    caveats = [_FIRMWARE_ALONE] if kind == "snp" else []
-    if edition < Edition.FOURTH and kind in _IGNORED_EARLIER:
+    caveats = [_FIRMWARE_ONLY_CAVEAT] if kind == "snp" else []
+    if edition < Edition.FOURTH and kind in _IGNORED_BEFORE_FOURTH_EDITION:
         caveats.append(
-            f"this coalition ignores {_IGNORED_EARLIER[kind]} until it is upgraded with `comity coalition"
+            f"this coalition ignores {_IGNORED_BEFORE_FOURTH_EDITION[kind]} until it is upgraded with `comity coalition"
             " upgrade`"
         )
     return caveats

@@ -18,8 +18,8 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.limits import INT_MAX, NOTE_BYTES_MAX, NOTE_LINES_MAX
 from comity.protocol.serialization.identifiers import DIGEST_BYTES, sha256
 
-SIGNS: Final = 1
-COSIGNS: Final = 4
+SIGNATURE_KEY_TYPE: Final = 1
+COSIGNATURE_KEY_TYPE: Final = 4
 """The types of keys: Ed25519 over the text of a note, and Ed25519 over a time and that text."""
 _KEY_ID_BYTES: Final = 4
 _TIME_BYTES: Final = 8
@@ -69,7 +69,7 @@ def parse_verifier(text: str) -> Verifier:
         raise DecodeError("a verifier key must have the format NAME+ID+KEY, where ID is 8 hex digits")
     data = from_base64(match[3])
     verifier = Verifier(match[1], data[0], PublicKey(suite=ED25519, value=data[1 : 2 + DIGEST_BYTES]))
-    if verifier.type not in (SIGNS, COSIGNS) or find_key_problem(verifier.key):
+    if verifier.type not in (SIGNATURE_KEY_TYPE, COSIGNATURE_KEY_TYPE) or find_key_problem(verifier.key):
         raise DecodeError("the verifier key is not an Ed25519 key")
     if verifier.id.hex() != match[2]:
         raise DecodeError("the ID in the verifier key does not match its name and key")
@@ -110,12 +110,12 @@ class SignedNote:
         )
 
     def is_signed_by(self, verifier: Verifier) -> bool:
-        line = self._find_signature_line(verifier, SIGNS)
+        line = self._find_signature_line(verifier, SIGNATURE_KEY_TYPE)
         return line is not None and verify_signature(verifier.key, self.text.encode(), line.signature)
 
     def find_valid_cosignature(self, verifier: Verifier) -> tuple[int, SignatureLine] | None:
         """The time and the line of a key's cosignature, if it is valid. It covers neither the key's name nor its ID."""
-        if (line := self._find_signature_line(verifier, COSIGNS)) is None:
+        if (line := self._find_signature_line(verifier, COSIGNATURE_KEY_TYPE)) is None:
             return None
         at, signature = int.from_bytes(line.signature[:_TIME_BYTES]), line.signature[_TIME_BYTES:]
         is_valid = 0 < at <= INT_MAX and verify_signature(
@@ -177,14 +177,19 @@ def parse_checkpoint(note: SignedNote) -> Checkpoint:
 
 def sign_note(text: str, name: str, signer: Signer) -> SignedNote:
     return SignedNote(
-        text, (SignatureLine(name, Verifier(name, SIGNS, signer.public_key).id, signer.sign(text.encode())),)
+        text,
+        (
+            SignatureLine(
+                name, Verifier(name, SIGNATURE_KEY_TYPE, signer.public_key).id, signer.sign(text.encode())
+            ),
+        ),
     )
 
 
 def cosign(note: SignedNote, name: str, signer: Signer, now: int) -> SignatureLine:
     """The statement that a note has the largest tree of its log that the signer has seen by now."""
     signature = now.to_bytes(_TIME_BYTES) + signer.sign(_build_cosignature_message(note.text, now))
-    return SignatureLine(name, Verifier(name, COSIGNS, signer.public_key).id, signature)
+    return SignatureLine(name, Verifier(name, COSIGNATURE_KEY_TYPE, signer.public_key).id, signature)
 
 
 def _build_cosignature_message(text: str, at: int) -> bytes:

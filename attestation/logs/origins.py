@@ -12,8 +12,8 @@ from typing import Final
 
 from comity.attestation.authority.signing import compute_key_id
 from comity.attestation.logs.notes import (
-    COSIGNS,
-    SIGNS,
+    COSIGNATURE_KEY_TYPE,
+    SIGNATURE_KEY_TYPE,
     Checkpoint,
     SignedNote,
     Verifier,
@@ -26,32 +26,35 @@ from comity.protocol.serialization.identifiers import get_member_id
 
 _MEMBER_CHARS: Final = 170
 """Characters of a member's name in an origin, so that the origin fits a parameter of a record."""
-_DIGITS: Final = 32
+_ID_HEX_DIGITS: Final = 32
 """Digits of an id in an origin. With 16, a founder could draft two coalitions in which one key has the same origin."""
 _ORIGIN: Final = re.compile(
-    rf"([^/]+)/log/([0-9a-f]{{{_DIGITS}}})/([0-9a-f]{{{_DIGITS}}})(?:/[0-9]{{1,12}})?"
+    rf"([^/]+)/log/([0-9a-f]{{{_ID_HEX_DIGITS}}})/([0-9a-f]{{{_ID_HEX_DIGITS}}})(?:/[0-9]{{1,12}})?"
 )
 
 
-def build_log_origin(member: str, coalition: bytes, key: PublicKey, anew: int = 0) -> str:
+def build_log_origin(member: str, coalition: bytes, key: PublicKey, reset_at: int = 0) -> str:
     """The name of the log of a node's key in a coalition.
 
     Args:
         anew: the time at which the node began without its store, if it did. It cannot continue its log then.
     """
-    origin = f"{member[:_MEMBER_CHARS]}/log/{coalition.hex()[:_DIGITS]}/{compute_key_id(key).hex()[:_DIGITS]}"
-    return f"{origin}/{anew}" if anew else origin
+    origin = (
+        f"{member[:_MEMBER_CHARS]}/log/{coalition.hex()[:_ID_HEX_DIGITS]}/"
+        f"{compute_key_id(key).hex()[:_ID_HEX_DIGITS]}"
+    )
+    return f"{origin}/{reset_at}" if reset_at else origin
 
 
 def is_origin_in_coalition(origin: str, coalition: bytes) -> bool:
     """Whether an origin names a log in a coalition."""
     match = _ORIGIN.fullmatch(origin)
-    return match is not None and match[2] == coalition.hex()[:_DIGITS]
+    return match is not None and match[2] == coalition.hex()[:_ID_HEX_DIGITS]
 
 
 def build_cosigner_verifier(node: str, key: PublicKey) -> Verifier:
     """The key under which a node cosigns. On its own checkpoints, that states their time."""
-    return Verifier(node.removeprefix("spiffe://"), COSIGNS, key)
+    return Verifier(node.removeprefix("spiffe://"), COSIGNATURE_KEY_TYPE, key)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,19 +73,19 @@ def verify_checkpoint(data: bytes, certificates: Iterable[NodeCertificate]) -> S
         checkpoint = parse_checkpoint(note)
     except DecodeError:
         return None
-    named = _ORIGIN.fullmatch(checkpoint.origin)
-    if named is None or note.text != str(checkpoint) or not checkpoint.size:
+    origin_match = _ORIGIN.fullmatch(checkpoint.origin)
+    if origin_match is None or note.text != str(checkpoint) or not checkpoint.size:
         return None
     for certificate in certificates:
         signer = (
             get_member_id(certificate.node)[:_MEMBER_CHARS],
-            compute_key_id(certificate.key).hex()[:_DIGITS],
+            compute_key_id(certificate.key).hex()[:_ID_HEX_DIGITS],
         )
-        if signer == (named[1], named[3]):
-            verifier = Verifier(checkpoint.origin, SIGNS, certificate.key)
-            alone = SignedNote(
+        if signer == (origin_match[1], origin_match[3]):
+            verifier = Verifier(checkpoint.origin, SIGNATURE_KEY_TYPE, certificate.key)
+            own_note = SignedNote(
                 note.text, tuple(line for line in note.lines if line.matches_verifier(verifier))[:1]
             )
-            if alone.is_signed_by(verifier):
-                return SignedCheckpoint(checkpoint, alone, certificate)
+            if own_note.is_signed_by(verifier):
+                return SignedCheckpoint(checkpoint, own_note, certificate)
     return None

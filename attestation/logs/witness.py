@@ -13,7 +13,7 @@ from typing import Final
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.logs.notes import NUMBER, Checkpoint, from_base64, to_base64
 from comity.attestation.logs.origins import SignedCheckpoint, verify_checkpoint
-from comity.attestation.logs.tree import EMPTY, compute_roots_from_proof, is_consistent
+from comity.attestation.logs.tree import EMPTY_ROOT, compute_roots_from_proof, is_consistent
 from comity.protocol.bodies.accountability import MisbehaviorProof
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import DecodeError
@@ -30,12 +30,12 @@ _REQUEST: Final = re.compile(rf"old {NUMBER}\n((?:[!-~]{{44}}\n){{0,{_HASHES_MAX
 class AddCheckpointRequest:
     """The request to cosign a note, with the proof that its tree continues the one of the size `old`."""
 
-    old: int
+    old_size: int
     proof: tuple[bytes, ...]
     note: bytes
 
     def to_bytes(self) -> bytes:
-        lines = (f"old {self.old}", *map(to_base64, self.proof), "")
+        lines = (f"old {self.old_size}", *map(to_base64, self.proof), "")
         return "".join(f"{line}\n" for line in lines).encode() + self.note
 
 
@@ -51,32 +51,34 @@ def parse_add_checkpoint_request(data: bytes) -> AddCheckpointRequest:
     return AddCheckpointRequest(int(match[1]), proof, data[match.end() :])
 
 
-def can_cosign(held: Checkpoint | None, request: AddCheckpointRequest, new: Checkpoint) -> bool:
+def can_cosign(previous: Checkpoint | None, request: AddCheckpointRequest, new: Checkpoint) -> bool:
     """Whether a witness may cosign a checkpoint. `held` is the newest one of that log that it has cosigned."""
-    size, root = (held.size, held.root) if held is not None else (0, EMPTY)
-    return request.old == size and is_consistent(size, new.size, request.proof, root, new.root)
+    size, root = (previous.size, previous.root) if previous is not None else (0, EMPTY_ROOT)
+    return request.old_size == size and is_consistent(size, new.size, request.proof, root, new.root)
 
 
 def build_fork_proof(
-    held: SignedCheckpoint, new: SignedCheckpoint, proof: Sequence[bytes] = (), old_root: bytes = b""
+    previous: SignedCheckpoint, new: SignedCheckpoint, proof: Sequence[bytes] = (), old_root: bytes = b""
 ) -> MisbehaviorProof | None:
     """The proof that two checkpoints of one log give two roots for the size of the first; None if they do not.
 
     Args:
-        proof, old_root: the way from that size to the second checkpoint, as in `roots_by`, if that is larger.
+        proof, old_root: the way from that size to the second checkpoint, as in `compute_roots_from_proof`, if that is larger.
     """
-    one, other = held.checkpoint, new.checkpoint
-    if one.size == other.size:
-        proof, old_root = (), other.root
+    first, second = previous.checkpoint, new.checkpoint
+    if first.size == second.size:
+        proof, old_root = (), second.root
     # The old root takes one line of the request. Readers could not check a longer proof.
     roots = (
-        compute_roots_from_proof(one.size, other.size, proof, old_root) if len(proof) < _HASHES_MAX else None
+        compute_roots_from_proof(first.size, second.size, proof, old_root)
+        if len(proof) < _HASHES_MAX
+        else None
     )
-    if roots is None or one.origin != other.origin or roots[1] != other.root or roots[0] == one.root:
+    if roots is None or first.origin != second.origin or roots[1] != second.root or roots[0] == first.root:
         return None
-    shown = AddCheckpointRequest(one.size, (roots[0], *proof), new.note.to_bytes())
+    request = AddCheckpointRequest(first.size, (roots[0], *proof), new.note.to_bytes())
     return MisbehaviorProof(
-        salt=NO_SALT, rule=TWO_HISTORIES, records=(held.note.to_bytes(), shown.to_bytes())
+        salt=NO_SALT, rule=TWO_HISTORIES, records=(previous.note.to_bytes(), request.to_bytes())
     )
 
 
@@ -90,10 +92,12 @@ def verify_fork_proof(
     if body.rule != TWO_HISTORIES:
         return None
     try:
-        shown = parse_add_checkpoint_request(body.records[1])
+        request = parse_add_checkpoint_request(body.records[1])
     except DecodeError:
         return None
-    held, new = (verify_checkpoint(note, certificates) for note in (body.records[0], shown.note))
-    if held is None or new is None or not shown.proof:
+    previous, new = (verify_checkpoint(note, certificates) for note in (body.records[0], request.note))
+    if previous is None or new is None or not request.proof:
         return None
-    return held if build_fork_proof(held, new, shown.proof[1:], shown.proof[0]) is not None else None
+    return (
+        previous if build_fork_proof(previous, new, request.proof[1:], request.proof[0]) is not None else None
+    )

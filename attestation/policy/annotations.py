@@ -55,29 +55,29 @@ class AnnotationParser:
     """
 
     statement: RuleStatement
-    given: Mapping[str, str]
+    values: Mapping[str, str]
     actions: tuple[str, ...]
     problems: list[LocatedProblem] = field(default_factory=list[LocatedProblem])
 
-    def parse_id(self, taken: set[str]) -> str:
+    def parse_id(self, used_ids: set[str]) -> str:
         """The rule's id, which no other rule may have. It is added to `taken`."""
-        value = self.given.get("id")
+        value = self.values.get("id")
         if value is None:
             self._add_problem("id", "annotation_missing", "every rule needs an `@id`")
             return ""
         if _RULE_ID.fullmatch(value) is None:
-            what = (
+            message = (
                 "an ID must be 1 to 64 characters (a-z, 0-9, `.`, `_`, `-`) and start with a letter or digit"
             )
-            self._add_problem("id", "id_malformed", what)
-        elif value in taken:
+            self._add_problem("id", "id_malformed", message)
+        elif value in used_ids:
             self._add_problem("id", "id_twice", f"duplicate rule ID `{value}`")
-        taken.add(value)
+        used_ids.add(value)
         return value
 
     def parse_effects(self, effect: str) -> RuleEffects:
         """The effects of the rule. They are valid only if no problem was found."""
-        for name in self.given:
+        for name in self.values:
             if name not in ANNOTATIONS:
                 self._add_problem(
                     name,
@@ -87,7 +87,7 @@ class AnnotationParser:
                 )
         if effect == "permit":
             for name in ANNOTATIONS[1:]:
-                if name in self.given:
+                if name in self.values:
                     self._add_problem(
                         name, "annotation_unwanted", f"`@{name}` is not allowed on a permit rule"
                     )
@@ -119,7 +119,7 @@ class AnnotationParser:
         self.problems.append((token, code, message, hint))
 
     def _parse_mode(self) -> OutcomeKind | None:
-        value = self.given.get("mode")
+        value = self.values.get("mode")
         choice = " | ".join(MODES)
         if value is None:
             self._add_problem(
@@ -137,7 +137,7 @@ class AnnotationParser:
         return OutcomeKind(value)
 
     def _parse_reason(self) -> str:
-        value = self.given.get("reason")
+        value = self.values.get("reason")
         if value is None:
             self._add_problem(
                 "reason",
@@ -146,8 +146,10 @@ class AnnotationParser:
             )
             return ""
         if _CODE.fullmatch(value) is None:
-            what = "a reason must be a code of 1 to 64 characters (a-z, 0-9, `_`) that starts with a letter"
-            self._add_problem("reason", "reason_malformed", what)
+            message = (
+                "a reason must be a code of 1 to 64 characters (a-z, 0-9, `_`) that starts with a letter"
+            )
+            self._add_problem("reason", "reason_malformed", message)
         return value
 
     def _parse_obligations(self, mode: OutcomeKind) -> tuple[Obligation, ...]:
@@ -155,11 +157,11 @@ class AnnotationParser:
             self._reject_if_present("obliges", "a restrict rule")
             return ()
         if len(self.actions) != 1:
-            what = (
+            message = (
                 "a restrict rule must apply to exactly one action: `include` to drop columns, or"
                 " `materialize` to add obligations"
             )
-            self._add_problem("mode", "restrict_actions", what, 'action == Action::"include"')
+            self._add_problem("mode", "restrict_actions", message, 'action == Action::"include"')
             return ()
         if self.actions == ("include",):
             self._reject_if_present("obliges", 'a restrict rule with action == Action::"materialize"')
@@ -167,18 +169,21 @@ class AnnotationParser:
         terms = self._parse_required_terms("obliges", "a restrict rule on `materialize`")
         for code, parameters in terms:
             if code == "min_group_rows" and not _is_valid_min_group_rows(parameters):
-                what = (
+                message = (
                     "min_group_rows requires `rows` (a positive integer), and optionally accepts `distinct`"
                     " and either `column` or `columns`"
                 )
-                self._add_problem("obliges", "obligation_malformed", what, "min_group_rows(rows=5)")
+                self._add_problem("obliges", "obligation_malformed", message, "min_group_rows(rows=5)")
         return tuple(Obligation(code=code, parameters=parameters) for code, parameters in terms)
 
-    def _parse_required_terms(self, name: str, whose: str) -> Terms:
-        value = self.given.get(name)
+    def _parse_required_terms(self, name: str, rule_description: str) -> Terms:
+        value = self.values.get(name)
         if value is None:
             self._add_problem(
-                name, "annotation_missing", f"{whose} needs `@{name}`", "code(name=value, ...); code"
+                name,
+                "annotation_missing",
+                f"{rule_description} needs `@{name}`",
+                "code(name=value, ...); code",
             )
             return ()
         try:
@@ -187,19 +192,27 @@ class AnnotationParser:
             self._add_problem(name, "terms_malformed", str(exc), "code(name=value, ...); code")
             return ()
 
-    def _reject_if_present(self, name: str, whose: str) -> Terms:
-        if name in self.given:
-            self._add_problem(name, "annotation_unwanted", f"`@{name}` is allowed only on {whose}")
+    def _reject_if_present(self, name: str, rule_description: str) -> Terms:
+        if name in self.values:
+            self._add_problem(name, "annotation_unwanted", f"`@{name}` is allowed only on {rule_description}")
         return ()
 
 
 def _is_valid_min_group_rows(parameters: Mapping[str, Parameter]) -> bool:
-    naming = "columns" if "columns" in parameters else "column"
-    if naming == "columns" and not all(str(parameters[naming]).split("|")):
+    column_parameter = "columns" if "columns" in parameters else "column"
+    if column_parameter == "columns" and not all(str(parameters[column_parameter]).split("|")):
         return False
-    rows, names = parameters.get("rows"), [parameters.get(name, "") for name in (naming, "distinct")]
-    known = set(parameters) <= {"rows", naming, "distinct"}
-    return known and isinstance(rows, int) and rows >= 1 and all(isinstance(name, str) for name in names)
+    rows, names = (
+        parameters.get("rows"),
+        [parameters.get(name, "") for name in (column_parameter, "distinct")],
+    )
+    has_only_known_parameters = set(parameters) <= {"rows", column_parameter, "distinct"}
+    return (
+        has_only_known_parameters
+        and isinstance(rows, int)
+        and rows >= 1
+        and all(isinstance(name, str) for name in names)
+    )
 
 
 def parse_terms(text: str) -> Terms:
@@ -230,12 +243,12 @@ def _parse_parameters(text: str | None) -> dict[str, Parameter]:
         match = _PARAMETER.fullmatch(part)
         if match is None or len(match["value"]) > NAME_BYTES_MAX:
             name, _, value = map(str.strip, part.partition("="))
-            spelled = (
+            suggestion = (
                 f"{name}={escape_column_for_rule(value)}"
                 if name in ("column", "columns", "distinct", "text") and value
                 else ""
             )
-            hint = f"; use `{spelled}` instead" if _PARAMETER.fullmatch(spelled) else ""
+            hint = f"; use `{suggestion}` instead" if _PARAMETER.fullmatch(suggestion) else ""
             raise DecodeError(f"`{part.strip()}` is not a valid parameter{hint}")
         if match["name"] in parameters:
             raise DecodeError(f"the parameter `{match['name']}` is listed twice")

@@ -73,7 +73,7 @@ def suggest_name(word: str, names: Iterable[str]) -> str:
     return f"{matches[0]}?" if matches else ""
 
 
-_SYNTAX: Final[tuple[tuple[re.Pattern[str], str, str, tuple[str, ...]], ...]] = (
+_SYNTAX_ERROR_PATTERNS: Final[tuple[tuple[re.Pattern[str], str, str, tuple[str, ...]], ...]] = (
     (
         re.compile(r"invalid policy effect: (\w+)"),
         "effect_unknown",
@@ -111,7 +111,7 @@ _SYNTAX: Final[tuple[tuple[re.Pattern[str], str, str, tuple[str, ...]], ...]] = 
 
 def translate_syntax_error(statement: RuleStatement, message: str) -> LocatedProblem:
     """The reason why a rule could not be parsed. Cedar's messages have no place, so this function finds it."""
-    for pattern, code, sentence, names in _SYNTAX:
+    for pattern, code, template, names in _SYNTAX_ERROR_PATTERNS:
         match = pattern.search(message)
         if match is not None:
             word = match[1]
@@ -123,7 +123,7 @@ def translate_syntax_error(statement: RuleStatement, message: str) -> LocatedPro
             return (
                 token or _find_longest_number(statement),
                 code,
-                sentence.format(word),
+                template.format(word),
                 suggest_name(word, names),
             )
     if message.startswith("unexpected"):
@@ -160,32 +160,32 @@ def _find_quoted_token(statement: RuleStatement, message: str) -> Token | None:
 _ATTRIBUTE = re.compile(r"attribute `([^`]+)` (?:in (context) for|on entity type `(\w+)`).* not found")
 _ACTION = re.compile(r"unrecognized action `Action::\"(.*)\"`")
 _ENTITY_TYPE = re.compile(r"unrecognized entity type `([^`]+)`")
-_APPLIES = "unable to find an applicable action"
+_NO_APPLICABLE_ACTION = "unable to find an applicable action"
 
 
 def translate_type_errors(statement: RuleStatement, messages: list[str]) -> Iterator[LocatedProblem]:
     """The problems that the type check found, each once."""
     seen: set[tuple[int, str]] = set()
-    for message in sorted(messages, key=lambda message: _APPLIES in message):
-        if _APPLIES in message and seen:
+    for message in sorted(messages, key=lambda message: _NO_APPLICABLE_ACTION in message):
+        if _NO_APPLICABLE_ACTION in message and seen:
             continue
         problem = _translate_type_error(statement, message)
-        place = (problem[0].offset, problem[1])
-        if place not in seen:
-            seen.add(place)
+        location = (problem[0].offset, problem[1])
+        if location not in seen:
+            seen.add(location)
             yield problem
 
 
 def _translate_type_error(statement: RuleStatement, message: str) -> LocatedProblem:
     if (match := _ATTRIBUTE.search(message)) is not None:
         owner = match[2] or match[3]
-        sentence = f"{owner} has no attribute `{match[1]}`"
+        description = f"{owner} has no attribute `{match[1]}`"
         token = _find_attribute_token(statement, match[1]) or statement.effect
         other = next((entity for entity, attributes in ATTRIBUTES.items() if match[1] in attributes), "")
         hint = (
             f"it is an attribute of {other}" if other else suggest_name(match[1], ATTRIBUTES.get(owner, ()))
         )
-        return token, "attribute_unknown", sentence, hint
+        return token, "attribute_unknown", description, hint
     for pattern, code, noun, names in (
         (_ACTION, "action_unknown", "action", _ACTIONS),
         (_ENTITY_TYPE, "entity_type_unknown", "entity type", ENTITY_TYPES),
@@ -193,22 +193,24 @@ def _translate_type_error(statement: RuleStatement, message: str) -> LocatedProb
         if (match := pattern.search(message)) is not None:
             token = statement.find_token(match[1]) or statement.effect
             return token, code, f"unknown {noun} `{match[1]}`", suggest_name(match[1], names)
-    if _APPLIES in message:
+    if _NO_APPLICABLE_ACTION in message:
         return (
             statement.effect,
             "scope_empty",
             "no action applies to this combination of principal and resource types",
             "",
         )
-    sentence = re.sub(r"^for policy `[^`]*`, ", "", message)[:NAME_BYTES_MAX]
-    return _find_first_condition(statement), "type_wrong", sentence, ""
+    description = re.sub(r"^for policy `[^`]*`, ", "", message)[:NAME_BYTES_MAX]
+    return _find_first_condition(statement), "type_wrong", description, ""
 
 
 def _find_attribute_token(statement: RuleStatement, name: str) -> Token | None:
     """The first use of an attribute: after a dot, or in square brackets."""
     tokens = statement.tokens
-    for before, token in itertools.pairwise(tokens):
-        if (before.text == "." and token.text == name) or (before.text == "[" and token.text == f'"{name}"'):
+    for previous, token in itertools.pairwise(tokens):
+        if (previous.text == "." and token.text == name) or (
+            previous.text == "[" and token.text == f'"{name}"'
+        ):
             return token
     return None
 

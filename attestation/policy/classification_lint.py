@@ -25,9 +25,9 @@ from comity.protocol.serialization.name_escaping import AssetName, split_asset_n
 
 PolicyPath: TypeAlias = tuple[str | int, ...]
 
-_NEAR: Final = 0.75
+_SIMILARITY_CUTOFF: Final = 0.75
 """How alike a column's name and a misspelling of it are, by difflib's ratio."""
-_NAMED_MAX: Final = 12
+_HINT_NAMES_MAX: Final = 12
 """Names that a hint lists if none is near."""
 
 
@@ -51,19 +51,19 @@ def lint_classification(
         others: the other policies of the same epoch.
     """
     known = None if namespaces is None else frozenset(namespaces)
-    earlier, doubts = _PrecedingEntries(), list[ClassificationWarning]()
+    earlier, lint_warnings = _PrecedingEntries(), list[ClassificationWarning]()
     for index, rule in enumerate(policy.assets):
-        doubt = _check_unmatched_pattern(index, rule.pattern, known) or _check_shadowed_entry(
+        lint_warning = _check_unmatched_pattern(index, rule.pattern, known) or _check_shadowed_entry(
             index, earlier, rule, known
         )
         earlier.add(index, rule)
-        if doubt is not None:
-            doubts.append(doubt)
-        doubts += _lint_entry_columns(index, rule)
+        if lint_warning is not None:
+            lint_warnings.append(lint_warning)
+        lint_warnings += _lint_entry_columns(index, rule)
     policies = (policy, *others)
     rules = [rule for bundle in policies for rule in bundle.list_entries()]
-    doubts += _lint_class_names(policy, policies, rules)
-    return [*doubts, *_lint_purposes(policy, rules), *_lint_seals_and_releases(policy, rules)]
+    lint_warnings += _lint_class_names(policy, policies, rules)
+    return [*lint_warnings, *_lint_purposes(policy, rules), *_lint_seals_and_releases(policy, rules)]
 
 
 # Patterns
@@ -119,16 +119,16 @@ def _check_shadowed_entry(
         ),
         None,
     )
-    holding = [wider] if wider is not None else []
-    if not holding and name.member == "*":
-        holding = _find_broader_entry_per_domain(earlier, sorted(namespaces or ()), name.path)
-    if all(_get_entry_settings(entry) == _get_entry_settings(rule) for entry in holding):
+    shadowing_entries = [wider] if wider is not None else []
+    if not shadowing_entries and name.member == "*":
+        shadowing_entries = _find_broader_entry_per_domain(earlier, sorted(namespaces or ()), name.path)
+    if all(_get_entry_settings(entry) == _get_entry_settings(rule) for entry in shadowing_entries):
         return None
-    before = " and ".join(entry.pattern for entry in holding)
+    earlier_patterns = " and ".join(entry.pattern for entry in shadowing_entries)
     # The entry would apply to the assets of a member that joins later.
     applies = "never applies" if wider is not None else "does not apply to any current member's assets"
-    message = f"{rule.pattern} {applies}, because the same assets are matched earlier by {before}"
-    same = holding[0].pattern == rule.pattern
+    message = f"{rule.pattern} {applies}, because the same assets are matched earlier by {earlier_patterns}"
+    same = shadowing_entries[0].pattern == rule.pattern
     hint = (
         "remove one of the two entries"
         if same
@@ -145,7 +145,7 @@ def _find_broader_entry_per_domain(
     Entries with an equal path are left out, because they are not a mistake: the later entry is for members that join
     later.
     """
-    holding: list[AssetRule] = []
+    shadowing_entries: list[AssetRule] = []
     for domain in domains:
         wider = (
             rule
@@ -155,8 +155,8 @@ def _find_broader_entry_per_domain(
         first = next(wider, None)
         if first is None:
             return []
-        holding.append(first)
-    return holding
+        shadowing_entries.append(first)
+    return shadowing_entries
 
 
 class _PrecedingEntries:
@@ -202,11 +202,11 @@ def _lint_entry_columns(index: int, rule: AssetRule) -> Iterator[ClassificationW
     """Columns that are classed twice, and names that were meant as patterns."""
     classes: dict[str, str] = {}
     for column in rule.columns:
-        before = classes.get(column.name, column.column_class)
-        if before != column.column_class:
+        earlier_class = classes.get(column.name, column.column_class)
+        if earlier_class != column.column_class:
             message = (
                 f"the column {column.name} of {rule.pattern} is listed twice, and its class will be"
-                f" {column.column_class}, not {before}"
+                f" {column.column_class}, not {earlier_class}"
             )
             yield ClassificationWarning(
                 ("assets", index, "columns"), "column_twice", message, "remove one of the two entries"
@@ -231,18 +231,20 @@ def _lint_class_names(
     policy: Policy, policies: Iterable[Policy], rules: list[AssetRule]
 ) -> Iterator[ClassificationWarning]:
     """Classes that no rule names, and that are nearly one that a rule or another entry names."""
-    named = {name for bundle in policies for name in collect_names_in_rules(bundle.rules, "data class")}
-    used = [above for rule in rules for above in expand_class_ancestors([rule.data_class], {})]
-    data = _find_misspelled_classes(named, used)
+    referenced = {name for bundle in policies for name in collect_names_in_rules(bundle.rules, "data class")}
+    used = [ancestor for rule in rules for ancestor in expand_class_ancestors([rule.data_class], {})]
+    data = _find_misspelled_classes(referenced, used)
     used = [column.column_class for rule in policy.list_entries() for column in rule.list_column_classes()]
     columns = _find_misspelled_classes(collect_names_in_rules(policy.rules, "column class"), used)
     for index, rule in enumerate(policy.list_entries()):
-        wrong = next((above for above in expand_class_ancestors([rule.data_class], {}) if above in data), "")
-        if wrong:
-            meant = data[wrong] + rule.data_class[len(wrong) :]
+        misspelled = next(
+            (ancestor for ancestor in expand_class_ancestors([rule.data_class], {}) if ancestor in data), ""
+        )
+        if misspelled:
+            intended = data[misspelled] + rule.data_class[len(misspelled) :]
             message = f"no rule refers to {rule.data_class}, the data class of {rule.pattern}"
             yield ClassificationWarning(
-                ("assets", index, "data_class"), "unknown_class", message, f"did you mean {meant}?"
+                ("assets", index, "data_class"), "unknown_class", message, f"did you mean {intended}?"
             )
         for column in rule.columns:
             if column.column_class in columns:
@@ -262,43 +264,43 @@ def _lint_class_names(
             )
 
 
-def _find_misspelled_classes(named: Collection[str], used: Iterable[str]) -> dict[str, str]:
+def _find_misspelled_classes(referenced: Collection[str], used: Iterable[str]) -> dict[str, str]:
     """The classes that rules do not name and that differ from another one by a letter, each with that other one.
 
     `used` has the class of each asset or column. If no rule names either of two, the rarer one is misspelt.
     """
-    meant: dict[str, str] = {}
+    intended: dict[str, str] = {}
     known: dict[str, str] = {}
-    for name in dict.fromkeys([*sorted(named), *(name for name, _ in Counter(used).most_common())]):
-        if name not in named:
+    for name in dict.fromkeys([*sorted(referenced), *(name for name, _ in Counter(used).most_common())]):
+        if name not in referenced:
             near = next(
                 (known[variant] for variant in _iter_spelling_variants(name, 4) if variant in known), ""
             )
             if near:
-                meant[name] = near
+                intended[name] = near
         for spelling in _iter_spelling_variants(name, 3):
             known.setdefault(spelling, name)
-    return meant
+    return intended
 
 
-def _iter_spelling_variants(name: str, least: int) -> Iterator[str]:
+def _iter_spelling_variants(name: str, min_word_length: int) -> Iterator[str]:
     """A name, and the name without one letter of a word or one separator.
 
     Two names that differ by one letter, or by the order of two, have a spelling in common. Words of fewer than `least`
     letters stay whole, and so do numbers: `region_a` and `region_b` are two names.
     """
     yield name
-    for word in re.finditer(rf"[a-z]{{{least},}}|[_-]", name):
-        yield from (name[:place] + name[place + 1 :] for place in range(*word.span()))
+    for word in re.finditer(rf"[a-z]{{{min_word_length},}}|[_-]", name):
+        yield from (name[:index] + name[index + 1 :] for index in range(*word.span()))
 
 
 def _lint_purposes(policy: Policy, rules: list[AssetRule]) -> Iterator[ClassificationWarning]:
     """Columns of purposes that no asset has. An asset without listed columns may have any."""
     known = list(dict.fromkeys(column.name for rule in rules for column in rule.columns))
-    whole = bool(rules) and all(rule.columns for rule in rules)
+    all_columns_listed = bool(rules) and all(rule.columns for rule in rules)
     for index, purpose in enumerate(policy.purposes):
         for name in purpose.columns:
-            if name not in known and (whole or _find_similar_column(name, known)):
+            if name not in known and (all_columns_listed or _find_similar_column(name, known)):
                 message = f"the column {name} is not listed for any asset"
                 yield ClassificationWarning(
                     ("purposes", index, "columns"),
@@ -311,24 +313,28 @@ def _lint_purposes(policy: Policy, rules: list[AssetRule]) -> Iterator[Classific
 def _lint_seals_and_releases(policy: Policy, rules: list[AssetRule]) -> Iterator[ClassificationWarning]:
     """Seals and releases of a data class that no asset has, and releases behind others that fit the same."""
     classes = sorted({rule.data_class for rule in rules})
-    for wanted in (
+    for data_class in (
         seal for seal in policy.sealed if not any(is_class_within(name, seal) for name in classes)
     ):
-        message = f"no asset has the data class {wanted}, so this entry does not seal anything"
-        yield ClassificationWarning(("sealed",), "unknown_class", message, suggest_name(wanted, classes))
+        message = f"no asset has the data class {data_class}, so this entry does not seal anything"
+        yield ClassificationWarning(("sealed",), "unknown_class", message, suggest_name(data_class, classes))
     for index, release in enumerate(policy.releases):
-        wanted = release.data_class
-        if not any(is_class_within(name, wanted) or is_class_within(wanted, name) for name in classes):
-            message = f"no asset has the data class {wanted}"
+        data_class = release.data_class
+        if not any(
+            is_class_within(name, data_class) or is_class_within(data_class, name) for name in classes
+        ):
+            message = f"no asset has the data class {data_class}"
             yield ClassificationWarning(
-                ("releases", index, "data_class"), "unknown_class", message, suggest_name(wanted, classes)
+                ("releases", index, "data_class"), "unknown_class", message, suggest_name(data_class, classes)
             )
-        for before in policy.releases[:index]:
-            everybody = EVERYBODY in before.recipients or set(release.recipients) <= set(before.recipients)
-            if everybody and is_class_within(wanted, before.data_class):
+        for earlier_release in policy.releases[:index]:
+            covers_recipients = EVERYBODY in earlier_release.recipients or set(release.recipients) <= set(
+                earlier_release.recipients
+            )
+            if covers_recipients and is_class_within(data_class, earlier_release.data_class):
                 message = (
-                    f"this release of {wanted} never applies, because an earlier release of"
-                    f" {before.data_class} takes precedence"
+                    f"this release of {data_class} never applies, because an earlier release of"
+                    f" {earlier_release.data_class} takes precedence"
                 )
                 yield ClassificationWarning(
                     ("releases", index, "data_class"),
@@ -344,7 +350,7 @@ def _find_similar_column(name: str, known: Iterable[str]) -> str:
 
     Names of columns are short, so a name that shares only half of its letters is not near.
     """
-    return next(iter(difflib.get_close_matches(name, list(known), n=1, cutoff=_NEAR)), "")
+    return next(iter(difflib.get_close_matches(name, list(known), n=1, cutoff=_SIMILARITY_CUTOFF)), "")
 
 
 def _format_column_hint(name: str, known: Collection[str]) -> str:
@@ -353,4 +359,4 @@ def _format_column_hint(name: str, known: Collection[str]) -> str:
 
 
 def _format_name_list(names: Sequence[str]) -> str:
-    return ", ".join(names[:_NAMED_MAX]) + (", ..." if len(names) > _NAMED_MAX else "") or "none"
+    return ", ".join(names[:_HINT_NAMES_MAX]) + (", ..." if len(names) > _HINT_NAMES_MAX else "") or "none"

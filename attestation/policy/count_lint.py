@@ -23,7 +23,7 @@ from comity.attestation.policy.vocabulary import PolicyNames
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from comity.protocol.bodies.outcome import Obligation, Parameter
 from comity.protocol.decision_inputs.value_obligations import (
-    LISTS,
+    LIST_FILTERS,
     VALUE_OBLIGATIONS,
     resolve_obligation_columns,
 )
@@ -38,11 +38,11 @@ LintMessage = tuple[str, str, str]
 
 MIN_COUNT: Final = "min_count"
 MIN_GROUP_ROWS: Final = "min_group_rows"
-OBLIGATIONS: Final = (MIN_COUNT, MIN_GROUP_ROWS)
+COUNT_OBLIGATIONS: Final = (MIN_COUNT, MIN_GROUP_ROWS)
 """The obligations about groups and counts. `value_obligations.py` has the others that this version can meet."""
 
-_WORDS: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[^\W\d_A-Za-z]+")
-_COUNTS: Final = frozenset(
+_WORD_PATTERN: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[^\W\d_A-Za-z]+")
+_COUNT_WORDS: Final = frozenset(
     {
         "aantal",
         "antal",
@@ -58,15 +58,15 @@ _COUNTS: Final = frozenset(
     }
 )
 """Words that make a count of any name."""
-_ALONE: Final = frozenset({"freq", "frequency", "len", "n", "size", "total", "totals"})
+_STANDALONE_COUNT_NAMES: Final = frozenset({"freq", "frequency", "len", "n", "size", "total", "totals"})
 """Whole names of counts. pandas and polars name them so."""
-_NUMBERS: Final = frozenset({"n", "nb", "no", "nombre", "nr", "num", "number", "numero"})
+_COUNT_PREFIXES: Final = frozenset({"n", "nb", "no", "nombre", "nr", "num", "number", "numero"})
 """Words that make a count of the word after them, as in `n_visits`. Behind it, they make a name, as in `visit_no`."""
 _QUALIFIERS: Final = frozenset(
     {"all", "distinct", "f", "gesamt", "m", "sum", "total", "totals", "unique", "w"}
 )
 """Words that may stand behind the word that is counted, as in `patients_total`."""
-_COUNTED: Final = re.compile(
+_COUNTED_NOUNS: Final = re.compile(
     "admissions|births|cases|children|clients|customers|deaths|discharges|donors|employees|encounters|episodes|females"
     "|households|individuals|inhabitants|males|members|men|participants|(in|out)?patients|people|persons|respondents"
     "|stays|students|subjects|users|visitors|visits|women"
@@ -89,7 +89,7 @@ _NUMERIC: Final = re.compile(r"int|num|dec|float|double|real|long|short", re.IGN
 def split_column_name(column: str) -> list[str]:
     """The words in the name of a column, in lower case and without accents."""
     plain = "".join(letter for letter in normalize("NFKD", column) if not combining(letter))
-    return [word.lower() for word in _WORDS.findall(plain)]
+    return [word.lower() for word in _WORD_PATTERN.findall(plain)]
 
 
 def looks_like_count(column: str, declared: str = "") -> bool:
@@ -103,13 +103,13 @@ def looks_like_count(column: str, declared: str = "") -> bool:
     words = split_column_name(column)
     if not words or (declared and _NUMERIC.search(declared) is None):
         return False
-    if not _COUNTS.isdisjoint(words) or (len(words) == 1 and words[0] in _ALONE):
+    if not _COUNT_WORDS.isdisjoint(words) or (len(words) == 1 and words[0] in _STANDALONE_COUNT_NAMES):
         return True
     while len(words) > 1 and words[-1] in _QUALIFIERS:
         words.pop()
-    if _COUNTED.fullmatch(words[-1]) or words == ["n"]:
+    if _COUNTED_NOUNS.fullmatch(words[-1]) or words == ["n"]:
         return True
-    return len(words) > 1 and words[0] in _NUMBERS and words[-1].endswith("s")
+    return len(words) > 1 and words[0] in _COUNT_PREFIXES and words[-1].endswith("s")
 
 
 def is_count_column(column: ColumnClass) -> bool:
@@ -138,17 +138,19 @@ def _get_grouping_columns(obligation: Obligation) -> list[str]:
 
 
 def lint_unchecked_count(
-    obligation: Obligation, counting: Iterable[str], compared: Collection[str]
+    obligation: Obligation, count_columns: Iterable[str], checked_columns: Collection[str]
 ) -> LintMessage | None:
     """Code, message and hint if a table has a count that no rule compares, so that it can stand for few persons.
 
     Args:
         counting: the columns of the table that look like counts.
-        compared: as `compared_columns`.
+        compared: as `get_min_count_columns`.
     """
-    column = next((name for name in counting if name.casefold() not in map(str.casefold, compared)), None)
+    column = next(
+        (name for name in count_columns if name.casefold() not in map(str.casefold, checked_columns)), None
+    )
     least = obligation.parameters.get("rows" if obligation.code == MIN_GROUP_ROWS else "least")
-    if column is None or obligation.code not in OBLIGATIONS or "distinct" in obligation.parameters:
+    if column is None or obligation.code not in COUNT_OBLIGATIONS or "distinct" in obligation.parameters:
         return None
     text = f"the column {unescape_column_name(column)} looks like a count"
     hint = f"min_count(column={escape_column_for_rule(column)}, least={least})"
@@ -159,7 +161,7 @@ def lint_unchecked_count(
 
 
 def lint_uncounted_persons(
-    obligation: Obligation, together: Sequence[Obligation], columns: Mapping[str, str]
+    obligation: Obligation, table_obligations: Sequence[Obligation], columns: Mapping[str, str]
 ) -> LintMessage | None:
     """Code, message and hint if rows are counted in a table that has a column of persons, and no rule counts these.
 
@@ -168,15 +170,17 @@ def lint_uncounted_persons(
         columns: the known columns of the table, each with its class, or the empty text.
     """
     group = set(_get_grouping_columns(obligation))
-    counted = (set(_get_grouping_columns(other)) for other in together if "distinct" in other.parameters)
-    if obligation.code != MIN_GROUP_ROWS or not group or group in counted:
+    distinct_groupings = (
+        set(_get_grouping_columns(other)) for other in table_obligations if "distinct" in other.parameters
+    )
+    if obligation.code != MIN_GROUP_ROWS or not group or group in distinct_groupings:
         return None
     names = [
         *(name for name, kind in columns.items() if kind == _PERSON_CLASSES[0]),
         *(
             name
-            for other in together
-            if other.code in LISTS
+            for other in table_obligations
+            if other.code in LIST_FILTERS
             for name in resolve_obligation_columns(other.parameters)
         ),
         *(
@@ -184,20 +188,20 @@ def lint_uncounted_persons(
             for name in columns
             if _PERSON_ID.fullmatch(" ".join(split_column_name(unescape_column_name(name))))
         ),
-        *(name for wanted in _PERSON_CLASSES for name, kind in columns.items() if kind == wanted),
+        *(name for person_class in _PERSON_CLASSES for name, kind in columns.items() if kind == person_class),
     ]
     name = next(
         (name for name in map(unescape_column_name, names) if escape_column_name(name) not in group), None
     )
     if name is None:
         return None
-    several = obligation.parameters.get("columns")
-    naming = (
-        f"columns={several}"
-        if several
+    columns_parameter = obligation.parameters.get("columns")
+    grouping_parameter = (
+        f"columns={columns_parameter}"
+        if columns_parameter
         else f"column={escape_column_for_rule(_get_obligation_column(obligation))}"
     )
-    parameters = f"{naming}, rows={obligation.parameters['rows']}"
+    parameters = f"{grouping_parameter}, rows={obligation.parameters['rows']}"
     hint = f"min_group_rows({parameters}, distinct={escape_column_for_rule(name)})"
     text = (
         f"the column {name} appears to identify individuals, but min_group_rows counts rows, so a group"
@@ -215,21 +219,21 @@ class RuleObligation:
         obligation: with the column that groups the rows, if rule or entry name it.
     """
 
-    written: ParsedRule
+    parsed_rule: ParsedRule
     obligation: Obligation
     entry: tuple[int, AssetRule] | None = None
 
 
 def list_rule_obligations(text: str, names: PolicyNames) -> tuple[RuleObligation, ...]:
     """The obligations of a policy's rules, by the entries that they can apply to. Empty if the rules have errors."""
-    examined = parse_rules(text)
-    return () if examined.problems else tuple(iter_rule_obligations(examined.written, names))
+    parsed_rules = parse_rules(text)
+    return () if parsed_rules.problems else tuple(iter_rule_obligations(parsed_rules.rules, names))
 
 
-def iter_rule_obligations(written: Iterable[ParsedRule], names: PolicyNames) -> Iterator[RuleObligation]:
+def iter_rule_obligations(parsed_rules: Iterable[ParsedRule], names: PolicyNames) -> Iterator[RuleObligation]:
     """The obligations of valid rules, by the entries that they can apply to."""
     premises = RequestAssumptions("materialize", names=names)
-    for rule in written:
+    for rule in parsed_rules:
         for obligation in rule.rule.effects.obliges:
             if names.assets is None:
                 yield RuleObligation(rule, obligation)
@@ -249,71 +253,81 @@ def _with_default_group_column(obligation: Obligation, rows_by: str) -> Obligati
     return Obligation(code=obligation.code, parameters={**obligation.parameters, "column": rows_by})
 
 
-def lint_count_obligations(examined: ParsedRules, names: PolicyNames) -> Iterator[LintProblem]:
+def lint_count_obligations(parsed_rules: ParsedRules, names: PolicyNames) -> Iterator[LintProblem]:
     """Warn of obligations that refuse everything, that no step can meet, or that count rows in a table of counts.
 
     Each rule gets one warning of a kind, which names the first entry.
     """
-    duties = [duty for duty in iter_rule_obligations(examined.written, names) if duty.entry is not None]
+    rule_obligations = [
+        rule_obligation
+        for rule_obligation in iter_rule_obligations(parsed_rules.rules, names)
+        if rule_obligation.entry is not None
+    ]
     by_entry: defaultdict[int, list[Obligation]] = defaultdict(list)
-    for duty in duties:
-        by_entry[duty.entry[0] if duty.entry else -1].append(duty.obligation)
+    for rule_obligation in rule_obligations:
+        by_entry[rule_obligation.entry[0] if rule_obligation.entry else -1].append(rule_obligation.obligation)
     for problem in iter_unique_problems(
-        duties, lambda duty: _lint_count_obligation(duty, by_entry), examined.positions
+        rule_obligations,
+        lambda rule_obligation: _lint_count_obligation(rule_obligation, by_entry),
+        parsed_rules.positions,
     ):
         yield replace(problem, severity="warning")
 
 
 def iter_unique_problems(
-    duties: Iterable[RuleObligation],
-    doubts_of: Callable[[RuleObligation], Iterable[LintMessage]],
+    rule_obligations: Iterable[RuleObligation],
+    lint_obligation: Callable[[RuleObligation], Iterable[LintMessage]],
     positions: LineIndex,
 ) -> Iterator[LintProblem]:
     """The first doubt with each code about each rule, as an error at the rule's `@obliges`."""
     reported: set[tuple[str, str]] = set()
-    for duty in duties:
-        for code, message, hint in doubts_of(duty):
-            if (duty.written.rule.id, code) not in reported:
-                reported.add((duty.written.rule.id, code))
-                annotations = {a.name.text: a.value or a.name for a in duty.written.statement.annotations}
+    for rule_obligation in rule_obligations:
+        for code, message, hint in lint_obligation(rule_obligation):
+            if (rule_obligation.parsed_rule.rule.id, code) not in reported:
+                reported.add((rule_obligation.parsed_rule.rule.id, code))
+                annotations = {
+                    a.name.text: a.value or a.name for a in rule_obligation.parsed_rule.statement.annotations
+                }
                 yield positions.build_problem(annotations["obliges"].offset, code, message, hint)
 
 
 def _lint_count_obligation(
-    duty: RuleObligation, by_entry: Mapping[int, Sequence[Obligation]]
+    rule_obligation: RuleObligation, by_entry: Mapping[int, Sequence[Obligation]]
 ) -> Iterator[LintMessage]:
-    if duty.entry is None or duty.obligation.code in VALUE_OBLIGATIONS:
+    if rule_obligation.entry is None or rule_obligation.obligation.code in VALUE_OBLIGATIONS:
         return
-    position, entry = duty.entry
-    parameters, listed = duty.obligation.parameters, {column.name for column in entry.columns}
-    grouping = _get_grouping_columns(duty.obligation)
-    if duty.obligation.code == MIN_GROUP_ROWS and not grouping:
-        what = (
+    position, entry = rule_obligation.entry
+    parameters, listed = rule_obligation.obligation.parameters, {column.name for column in entry.columns}
+    grouping = _get_grouping_columns(rule_obligation.obligation)
+    if rule_obligation.obligation.code == MIN_GROUP_ROWS and not grouping:
+        description = (
             f"`{entry.pattern}` does not specify a column to group rows by, so this rule refuses every step"
             " that writes it"
         )
         hint = (
             f"set rows_by in the policy file, or use min_group_rows(column=COLUMN, rows={parameters['rows']})"
         )
-        yield "rows_by_unset", what, hint
-    for name in (*grouping, _get_obligation_column(duty.obligation, "distinct")):
+        yield "rows_by_unset", description, hint
+    for name in (*grouping, _get_obligation_column(rule_obligation.obligation, "distinct")):
         if not name or not listed or name.casefold() in map(str.casefold, listed):
             continue
-        what = (
+        description = (
             f"`{entry.pattern}` does not list the column `{name}`, and a step is refused if its table has no"
             " such column"
         )
-        yield "unknown_column", what, " | ".join(sorted(listed)[:8])
-        if duty.obligation.code == MIN_COUNT:
+        yield "unknown_column", description, " | ".join(sorted(listed)[:8])
+        if rule_obligation.obligation.code == MIN_COUNT:
             return
-    counting = (column.name for column in entry.columns if is_count_column(column))
-    together = by_entry[position]
+    count_columns = (column.name for column in entry.columns if is_count_column(column))
+    table_obligations = by_entry[position]
     classes = {c.name: c.column_class for c in entry.list_column_classes() if "*" not in c.name}
-    doubts = (
-        lint_unchecked_count(duty.obligation, counting, get_min_count_columns(together)),
-        lint_uncounted_persons(duty.obligation, together, classes),
+    messages = (
+        lint_unchecked_count(
+            rule_obligation.obligation, count_columns, get_min_count_columns(table_obligations)
+        ),
+        lint_uncounted_persons(rule_obligation.obligation, table_obligations, classes),
     )
-    for code, message, hint in filter(None, doubts):
+    for code, message, hint in filter(None, messages):
         yield code, f"`{entry.pattern}`: {message}", hint
 
 

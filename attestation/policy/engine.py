@@ -52,10 +52,10 @@ from comity.protocol.limits import (
     CHAIN_MAX,
     COLUMN_CHARS_MAX,
     COLUMNS_MAX,
-    ITEMS_MAX,
+    DEPENDENCY_RECORDS_MAX,
+    INTENT_PARTITIONS_MAX,
     NAME_BYTES_MAX,
     OWNERS_MAX,
-    RELIED_MAX,
 )
 
 __all__ = [
@@ -79,15 +79,15 @@ ENGINE: Final = "4.12"
 COLUMN_GROUPS_MAX: Final = 32
 """Kinds of column in one class of items, each an evaluation. The costliest text that compiles takes about
 15 ms per evaluation."""
-SETS_MAX: Final = RELIED_MAX * OWNERS_MAX
+FACT_SET_SIZE_MAX: Final = DEPENDENCY_RECORDS_MAX * OWNERS_MAX
 """Members of one set of facts: as many as all records that an ask relies on can name."""
 CAUSE_COLUMNS_CHARS_MAX: Final = 200
 """Names of columns in one cause, in characters: a vote has 4 kB for everything."""
-ENTITIES_KEPT_MAX: Final = 64
+CACHED_ENTITY_SETS_MAX: Final = 64
 """Sets of entities that are cached for the next evaluation: a dry run asks many times about the same entities."""
-ANSWERS_KEPT_MAX: Final = 1_024
+CACHED_RESULTS_MAX: Final = 1_024
 """Answers of the engine that are cached: a member makes the same assets again and again."""
-ANSWER_CHARS_MAX: Final = 8_192
+CACHED_FACTS_CHARS_MAX: Final = 8_192
 """Characters of the facts of a cached answer. So all cached answers take at most some 10 MB."""
 
 _KINDS: Final = frozenset({"person", "agent", "automation"})
@@ -109,23 +109,27 @@ class PolicyFault:
     detail: str = field(default="", compare=False)
 
 
-def _require_valid_request(holds: bool, what: str) -> None:  # noqa: FBT001  # an assertion that is never left out
-    if not holds:
-        raise LocalProtocolError(f"invalid policy request: {what}")
+def _require_valid_request(condition: bool, message: str) -> None:  # noqa: FBT001  # an assertion that is never left out
+    if not condition:
+        raise LocalProtocolError(f"invalid policy request: {message}")
 
 
-def _require_valid_names(what: str, names: Iterable[object], names_max: int = SETS_MAX) -> None:
+def _require_valid_names(
+    field_name: str, names: Iterable[object], names_max: int = FACT_SET_SIZE_MAX
+) -> None:
     count = 0
     for name in names:
         count += 1
         _require_valid_request(
-            type(name) is str and len(name) <= NAME_BYTES_MAX, f"`{what}` is not a valid name"
+            type(name) is str and len(name) <= NAME_BYTES_MAX, f"`{field_name}` is not a valid name"
         )
-    _require_valid_request(count <= names_max, f"`{what}` has more than {names_max} entries")
+    _require_valid_request(count <= names_max, f"`{field_name}` has more than {names_max} entries")
 
 
-def _require_int_in_range(what: str, value: object, most: int) -> None:
-    _require_valid_request(type(value) is int and 0 <= value <= most, f"`{what}` is out of range: {value!r}")
+def _require_int_in_range(field_name: str, value: object, maximum: int) -> None:
+    _require_valid_request(
+        type(value) is int and 0 <= value <= maximum, f"`{field_name}` is out of range: {value!r}"
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,7 +226,7 @@ class ContextFacts:
         _require_int_in_range("weight", self.weight, _PPM_MAX)
         _require_int_in_range("input_tier_min", self.input_tier_min, _TIER_MAX)
         _require_int_in_range("input_weight_min", self.input_weight_min, _PPM_MAX)
-        truths = (
+        flags = (
             self.fresh,
             self.ticket,
             self.reversible,
@@ -231,7 +235,7 @@ class ContextFacts:
             self.input_marked,
             self.input_vouched,
         )
-        for value in truths:
+        for value in flags:
             _require_valid_request(type(value) is bool, "a context flag is not a boolean")
         _require_valid_names("approvals", self.approvals)
         _require_valid_names("input_checks", self.input_checks)
@@ -278,7 +282,7 @@ class PolicyRequest:
     rows_by: str = ""
     delegators: tuple[str, ...] = ()
     undeclared: tuple[ColumnFacts, ...] = ()
-    names_columns: bool = False
+    resolves_column_names: bool = False
     export: Export | None = None
     notes: tuple[ColumnAnnotation, ...] = ()
 
@@ -292,7 +296,7 @@ class PolicyRequest:
         _require_valid_names("class_parents", self.class_parents.values())
         _require_valid_names("data_classes", self.data_classes)
         _require_valid_names("delegators", self.delegators, CHAIN_MAX)
-        _require_int_in_range("items", self.items, ITEMS_MAX)
+        _require_int_in_range("items", self.items, INTENT_PARTITIONS_MAX)
         _require_valid_request(self.items >= 1, "no items")
         _require_valid_request(len(self.columns) <= COLUMNS_MAX, f"more than {COLUMNS_MAX} columns")
 
@@ -300,17 +304,17 @@ class PolicyRequest:
 def expand_class_ancestors(names: Iterable[str], parents: Mapping[str, str]) -> list[str]:
     """The classes and all that they lie within, sorted: by path (`a/b` lies within `a`), and as given."""
     classes: set[str] = set()
-    wanted = [name for name in names if name]
-    while wanted:
-        name = wanted.pop()
+    pending = [name for name in names if name]
+    while pending:
+        name = pending.pop()
         if name in classes:
             continue
         classes.add(name)
-        above, slash, _ = name.rpartition("/")
+        parent, slash, _ = name.rpartition("/")
         if slash:
-            wanted.append(above)
+            pending.append(parent)
         if name in parents:
-            wanted.append(parents[name])
+            pending.append(parents[name])
     return sorted(classes)
 
 
@@ -330,7 +334,7 @@ def evaluate_rules(rules: CompiledRules, request: PolicyRequest) -> Outcome | Po
 
 # Input of the engine
 
-_FACTS: Final[Mapping[str, Callable[[PolicyRequest], Any]]] = MappingProxyType(
+_FACT_GETTERS: Final[Mapping[str, Callable[[PolicyRequest], Any]]] = MappingProxyType(
     {
         "approvals": lambda r: expand_class_ancestors(r.context.approvals, r.class_parents),
         "code_authors": lambda r: sorted(r.context.code.authors),
@@ -365,7 +369,7 @@ _Group: TypeAlias = tuple[str, bool]
 
 def build_context_json(request: PolicyRequest, facts: Iterable[str]) -> str:
     """The context with the given attributes. Reading it costs more than most rules, so it has no others."""
-    return _json.encode({name: _FACTS[name](request) for name in facts}).decode()
+    return _json.encode({name: _FACT_GETTERS[name](request) for name in facts}).decode()
 
 
 def _build_entity_uid(kind: str, name: str) -> dict[str, str]:
@@ -387,8 +391,8 @@ def build_entities_json(
     entities: list[dict[str, Any]] = []
 
     def add_entity(uid: dict[str, str], parents: list[dict[str, str]], **facts: Any) -> None:
-        read = {name: value for name, value in facts.items() if name in attributes}
-        entities.append({"uid": uid, "attrs": read, "parents": parents})
+        used_attributes = {name: value for name, value in facts.items() if name in attributes}
+        entities.append({"uid": uid, "attrs": used_attributes, "parents": parents})
 
     add_entity(
         _build_entity_uid("Subject", request.subject if "Subject" in named else ""),
@@ -411,7 +415,7 @@ def build_entities_json(
     return _json.encode(entities).decode()
 
 
-@functools.lru_cache(maxsize=ENTITIES_KEPT_MAX)
+@functools.lru_cache(maxsize=CACHED_ENTITY_SETS_MAX)
 def _parse_entities(text: str) -> cedarpy.Entities:
     entities: cedarpy.Entities = _cedarpy.Entities.from_json_str(text)
     return entities
@@ -479,8 +483,8 @@ class _RuleEvaluator:
         for index, column in enumerate(self._columns):
             for name, _ in column.inherited_classes:
                 self._groups.setdefault((name, column.named), []).append(index)
-        self._decided = self._find_explicitly_exported_columns()
-        self._hit: dict[_Group, set[str]] = {}
+        self._explicitly_exported = self._find_explicitly_exported_columns()
+        self._blocking_rules: dict[_Group, set[str]] = {}
         """The ids of the forbids that each group satisfies, and an empty id if it satisfies no permit."""
 
     def _find_explicitly_exported_columns(self) -> set[int]:
@@ -488,16 +492,16 @@ class _RuleEvaluator:
         export, notes = self._request.export, self._request.notes
         if export is None:
             return set()
-        lines, classed = get_export_settings(export), enumerate(self._columns)
+        settings, indexed_columns = get_export_settings(export), enumerate(self._columns)
         if not export.any_column and not export.columns:
             # No column is permitted. The classes are those of inputs, which the step may send unseen.
-            return {index for index, _ in classed}
+            return {index for index, _ in indexed_columns}
         declared = enumerate(self._request.columns)
         copies = [note for note in notes if note.copy_of]
         return {
             index
             for index, column in declared
-            if lines.allows_classified_column(column.name, column.get_all_classes(), copies)
+            if settings.allows_classified_column(column.name, column.get_all_classes(), copies)
         }
 
     def compute_outcome(self) -> Outcome:
@@ -509,116 +513,116 @@ class _RuleEvaluator:
             parameters: dict[str, Parameter] = {"groups": count, "groups_max": COLUMN_GROUPS_MAX}
             cause = Cause(code="column_groups_many", parameters=parameters)
             return Outcome(mode=OutcomeKind.REFUSE, extent=self._full, causes=(cause,))
-        findings = _OutcomeBuilder()
-        self._evaluate_materialize_rules(findings)
+        builder = _OutcomeBuilder()
+        self._evaluate_materialize_rules(builder)
         if self._groups:
-            self._evaluate_column_rules(findings)
-        self._apply_export_allowlist(findings)
-        return self._build_outcome(findings)
+            self._evaluate_column_rules(builder)
+        self._apply_export_allowlist(builder)
+        return self._build_outcome(builder)
 
-    def _evaluate_materialize_rules(self, findings: _OutcomeBuilder) -> None:
-        asset = self._request.asset if "Asset" in self._rules.named else ""
+    def _evaluate_materialize_rules(self, builder: _OutcomeBuilder) -> None:
+        asset = self._request.asset if "Asset" in self._rules.referenced_types else ""
         (satisfied,) = self._match_rules(self._rules.materialize, "materialize", (asset,))
         if not any(rule.effect == "permit" for rule in satisfied):
-            findings.restrict_mode_to(OutcomeKind.REFUSE)
-            findings.causes.append(Cause(code="no_authority"))
+            builder.restrict_mode_to(OutcomeKind.REFUSE)
+            builder.causes.append(Cause(code="no_authority"))
         for rule in satisfied:
             if rule.effect == "forbid":
-                findings.add_forbid_rule(rule, ())
-                self._add_rule_obligations(rule, findings)
+                builder.add_forbid_rule(rule, ())
+                self._add_rule_obligations(rule, builder)
 
-    def _evaluate_column_rules(self, findings: _OutcomeBuilder) -> None:
+    def _evaluate_column_rules(self, builder: _OutcomeBuilder) -> None:
         columns = tuple(map(str, range(len(self._groups))))
-        answers = self._match_rules(self._rules.include, "include", columns)
-        for (group, indices), satisfied in zip(self._groups.items(), answers, strict=True):
-            self._hit[group] = {rule.id for rule in satisfied if rule.effect == "forbid"}
+        results = self._match_rules(self._rules.include, "include", columns)
+        for (group, indices), satisfied in zip(self._groups.items(), results, strict=True):
+            self._blocking_rules[group] = {rule.id for rule in satisfied if rule.effect == "forbid"}
             if not any(rule.effect == "permit" for rule in satisfied):
-                self._hit[group].add("")
-                findings.uncovered.update(indices)
-                findings.excluded.update(indices)
+                self._blocking_rules[group].add("")
+                builder.uncovered.update(indices)
+                builder.excluded.update(indices)
             for rule in satisfied:
                 if rule.effect == "forbid":
-                    self._apply_column_forbid_rule(rule, indices, findings)
+                    self._apply_column_forbid_rule(rule, indices, builder)
 
-    def _apply_column_forbid_rule(self, rule: Rule, indices: list[int], findings: _OutcomeBuilder) -> None:
+    def _apply_column_forbid_rule(self, rule: Rule, indices: list[int], builder: _OutcomeBuilder) -> None:
         if rule.effects.mode is not OutcomeKind.RESTRICT:
-            findings.add_forbid_rule(rule, indices)
+            builder.add_forbid_rule(rule, indices)
             return
         export = self._request.export
-        is_lifted = export is not None and rule.id in export.lifts
-        if is_lifted:
-            indices = [index for index in indices if index not in self._decided]
+        is_overridden = export is not None and rule.id in export.lifts
+        if is_overridden:
+            indices = [index for index in indices if index not in self._explicitly_exported]
         if indices:
-            findings.add_forbid_rule(rule, indices)
-            findings.excluded.update(indices)
+            builder.add_forbid_rule(rule, indices)
+            builder.excluded.update(indices)
 
-    def _apply_export_allowlist(self, findings: _OutcomeBuilder) -> None:
+    def _apply_export_allowlist(self, builder: _OutcomeBuilder) -> None:
         """Withhold the columns that an export does not list, and the personal ones that none of its lines decides."""
         export = self._request.export
         if export is None:
             return
         if export.any_column:
             return
-        lines, columns = get_export_settings(export), dict(enumerate(self._request.columns))
-        findings.restrict_mode_to(OutcomeKind.RESTRICT)
-        findings.causes.append(
+        settings, columns = get_export_settings(export), dict(enumerate(self._request.columns))
+        builder.restrict_mode_to(OutcomeKind.RESTRICT)
+        builder.causes.append(
             Cause(code="columns_listed") if export.columns else Cause(code="columns_unlisted")
         )
-        findings.excluded.update(
-            index for index, column in columns.items() if not lines.is_allowlisted(column.name)
+        builder.excluded.update(
+            index for index, column in columns.items() if not settings.is_allowlisted(column.name)
         )
         personal = {
             index for index, column in columns.items() if PERSONAL in column.get_all_classes()
-        } - self._decided
+        } - self._explicitly_exported
         if personal:
             names = _truncate_name_list(
                 [columns[index].name for index in sorted(personal)], CAUSE_COLUMNS_CHARS_MAX
             )
-            findings.excluded.update(personal)
-            findings.causes.append(Cause(code="personal_kept", parameters={"columns": ",".join(names)}))
+            builder.excluded.update(personal)
+            builder.causes.append(Cause(code="personal_kept", parameters={"columns": ",".join(names)}))
 
-    def _add_rule_obligations(self, rule: Rule, findings: _OutcomeBuilder) -> None:
+    def _add_rule_obligations(self, rule: Rule, builder: _OutcomeBuilder) -> None:
         for obligation in rule.effects.obliges:
-            if self._request.names_columns and obligation.code in VALUE_OBLIGATIONS:
-                findings.obligations += attach_obligation_columns(
+            if self._request.resolves_column_names and obligation.code in VALUE_OBLIGATIONS:
+                builder.obligations += attach_obligation_columns(
                     obligation, self._request.columns, self._request.undeclared
                 )
             elif obligation.code != "min_group_rows" or obligation.parameters.keys() & {"column", "columns"}:
-                findings.obligations.append(obligation)
+                builder.obligations.append(obligation)
             elif self._request.rows_by:
                 parameters = {**obligation.parameters, "column": self._request.rows_by}
-                findings.obligations.append(Obligation(code=obligation.code, parameters=parameters))
+                builder.obligations.append(Obligation(code=obligation.code, parameters=parameters))
             else:
                 # Without a column that partitions the rows nobody can meet the obligation, so nothing is written.
-                findings.restrict_mode_to(OutcomeKind.REFUSE)
-                findings.causes.append(Cause(code="rows_by_missing", rule=rule.id))
+                builder.restrict_mode_to(OutcomeKind.REFUSE)
+                builder.causes.append(Cause(code="rows_by_missing", rule=rule.id))
 
-    def _build_outcome(self, findings: _OutcomeBuilder) -> Outcome:
-        causes = findings.causes
-        if findings.uncovered:
+    def _build_outcome(self, builder: _OutcomeBuilder) -> Outcome:
+        causes = builder.causes
+        if builder.uncovered:
             causes.append(
-                Cause(code="no_authority", parameters=self._build_cause_parameters(findings.uncovered, ""))
+                Cause(code="no_authority", parameters=self._build_cause_parameters(builder.uncovered, ""))
             )
-        for rule, indices in findings.rules.values():
+        for rule, indices in builder.rules.values():
             parameters = self._build_cause_parameters(indices, rule.id)
             causes.append(Cause(code=rule.effects.reason, rule=rule.id, parameters=parameters))
         extent = self._full
-        if findings.excluded:
-            kept = set(range(len(self._request.columns))) - findings.excluded
-            extent = Extent(items=extent.items, columns=convert_indices_to_ranges(kept))
-            findings.restrict_mode_to(OutcomeKind.RESTRICT)
-            findings.obligations += [
+        if builder.excluded:
+            permitted = set(range(len(self._request.columns))) - builder.excluded
+            extent = Extent(items=extent.items, columns=convert_indices_to_ranges(permitted))
+            builder.restrict_mode_to(OutcomeKind.RESTRICT)
+            builder.obligations += [
                 Obligation(
                     code=WITHOUT_CLASS, parameters={"class": self._columns[index].inherited_classes[0][0]}
                 )
-                for index in findings.excluded
+                for index in builder.excluded
                 if index >= len(self._request.columns)
             ]
         outcome = Outcome(
-            mode=findings.mode,
+            mode=builder.mode,
             extent=extent,
-            obligations=merge_reasons(tuple(findings.obligations)),
-            needs=merge_reasons(tuple(findings.needs)),
+            obligations=merge_reasons(tuple(builder.obligations)),
+            needs=merge_reasons(tuple(builder.needs)),
             causes=merge_reasons(tuple(causes)),
         )
         return normalize_outcome(outcome, self._full)
@@ -631,8 +635,8 @@ class _RuleEvaluator:
             label
             for column in (self._columns[index] for index in indices)
             for label in column.inherited_classes
-            if rule in self._hit[label[0], column.named]
-            and not (column.name and rule in self._hit[column.column_class, column.named])
+            if rule in self._blocking_rules[label[0], column.named]
+            and not (column.name and rule in self._blocking_rules[column.column_class, column.named])
         ]
         parameters: dict[str, Parameter] = {
             "columns": ",".join(names),
@@ -647,28 +651,33 @@ class _RuleEvaluator:
         return {name: value for name, value in parameters.items() if value}
 
     def _match_rules(
-        self, part: ActionRules, action: Action, resources: tuple[str, ...]
+        self, action_rules: ActionRules, action: Action, resources: tuple[str, ...]
     ) -> tuple[tuple[Rule, ...], ...]:
         """The rules that each of the resources satisfies."""
-        if part.policies is None:
-            return tuple(part.rules for _ in resources)
-        context = build_context_json(self._request, part.facts)
+        if action_rules.policies is None:
+            return tuple(action_rules.rules for _ in resources)
+        context = build_context_json(self._request, action_rules.facts)
         if self._entities is None:
             # Columns are included only if rules on them are evaluated. Both actions then share the entities, because
             # reading entities is slow.
             groups = self._groups if self._rules.include.policies is not None else ()
             self._entities = build_entities_json(
-                self._request, groups, self._rules.attributes, self._rules.named
+                self._request, groups, self._rules.attributes, self._rules.referenced_types
             )
-        subject = self._request.subject if "Subject" in self._rules.named else ""
-        is_short = len(context) + len(self._entities) <= ANSWER_CHARS_MAX
-        ask = _query_cedar if is_short else _query_cedar.__wrapped__
-        return ask(part, action, subject, resources, context, self._entities)
+        subject = self._request.subject if "Subject" in self._rules.referenced_types else ""
+        is_short = len(context) + len(self._entities) <= CACHED_FACTS_CHARS_MAX
+        query = _query_cedar if is_short else _query_cedar.__wrapped__
+        return query(action_rules, action, subject, resources, context, self._entities)
 
 
-@functools.lru_cache(maxsize=ANSWERS_KEPT_MAX)
+@functools.lru_cache(maxsize=CACHED_RESULTS_MAX)
 def _query_cedar(
-    part: ActionRules, action: Action, subject: str, resources: tuple[str, ...], context: str, entities: str
+    action_rules: ActionRules,
+    action: Action,
+    subject: str,
+    resources: tuple[str, ...],
+    context: str,
+    entities: str,
 ) -> tuple[tuple[Rule, ...], ...]:
     """Ask the engine. The arguments are all that it is told, so equal arguments have equal answers."""
     kind = "Asset" if action == "materialize" else "Column"
@@ -681,27 +690,27 @@ def _query_cedar(
         }
         for resource in resources
     ]
-    answers = _cedarpy.is_authorized_batch(requests, part.policies, _parse_entities(entities))
-    if len(answers) != len(resources):
+    results = _cedarpy.is_authorized_batch(requests, action_rules.policies, _parse_entities(entities))
+    if len(results) != len(resources):
         raise EngineError(
-            "policy_no_decision", f"Cedar returned {len(answers)} results for {len(resources)} requests"
+            "policy_no_decision", f"Cedar returned {len(results)} results for {len(resources)} requests"
         )
-    return tuple(_extract_matched_rules(part, answer) for answer in answers)
+    return tuple(_extract_matched_rules(action_rules, result) for result in results)
 
 
-def _extract_matched_rules(part: ActionRules, answer: Any) -> tuple[Rule, ...]:
+def _extract_matched_rules(action_rules: ActionRules, result: Any) -> tuple[Rule, ...]:
     """The rules that an `AuthzResult` names, in the order of the text. The order in the result changes between runs."""
-    diagnostics = answer.diagnostics
+    diagnostics = result.diagnostics
     if diagnostics.errors:
         # The engine skips a rule that errs, and decides without it: a forbid that errs would permit.
         detail = "; ".join(sorted(diagnostics.errors))
         raise EngineError("policy_stack" if "recursion limit" in detail else "policy_rule_error", detail)
     reasons = diagnostics.reasons
-    if answer.decision is not (cedarpy.Decision.Allow if reasons else cedarpy.Decision.Deny):
-        raise EngineError("policy_no_decision", answer.decision.value)
-    ids: dict[str, str] = answer.diagnostics.id_annotations_by_reason
+    if result.decision is not (cedarpy.Decision.Allow if reasons else cedarpy.Decision.Deny):
+        raise EngineError("policy_no_decision", result.decision.value)
+    ids: dict[str, str] = result.diagnostics.id_annotations_by_reason
     positions = sorted(int(reason.removeprefix("policy")) for reason in reasons)
-    satisfied = tuple(part.rules[position] for position in positions)
+    satisfied = tuple(action_rules.rules[position] for position in positions)
     if [rule.id for rule in satisfied] != [ids[f"policy{position}"] for position in positions]:
         raise EngineError(
             "policy_engine_failed", "Cedar returned rule positions that do not match the rule IDs"

@@ -16,7 +16,7 @@ from comity.protocol.bodies.execution import ColumnAnnotation
 from comity.protocol.bodies.governance import Export
 from comity.protocol.decision_inputs.column_classes import fold_case
 
-EXPORTS_KEPT_MAX: Final = 1_024
+CACHED_EXPORTS_MAX: Final = 1_024
 """Exports whose folded names are cached: as many as one policy has."""
 
 
@@ -55,7 +55,7 @@ class ExportSettings:
         return self.is_exempt_from_scan(column) or self.is_replaced(column, classes, notes)
 
 
-@lru_cache(maxsize=EXPORTS_KEPT_MAX)
+@lru_cache(maxsize=CACHED_EXPORTS_MAX)
 def get_export_settings(export: Export) -> ExportSettings:
     names = (export.columns, export.plain, export.personal, export.replaced)
     return ExportSettings(export, *(frozenset(map(fold_case, columns)) for columns in names))

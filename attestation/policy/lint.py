@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, TypeAlias
 
 from comity.attestation.policy.cedar_errors import suggest_name
-from comity.attestation.policy.count_lint import OBLIGATIONS, is_valid_min_count, lint_count_obligations
+from comity.attestation.policy.count_lint import COUNT_OBLIGATIONS, is_valid_min_count, lint_count_obligations
 from comity.attestation.policy.engine import expand_class_ancestors
 from comity.attestation.policy.masking_lint import lint_value_obligations
 from comity.attestation.policy.nesting_guard import PROBLEMS_MAX, LineIndex, LintProblem, Token
@@ -37,13 +37,13 @@ from comity.attestation.policy.text_positions import (
     iter_subexpressions,
 )
 from comity.attestation.policy.vocabulary import (
+    ATTRIBUTE_KINDS,
     CHOICES,
-    ENTITIES,
-    INTEGERS,
-    KIND_OF,
-    REVIEW_FACTS,
-    SETS,
-    TEXTS,
+    ENTITY_KINDS,
+    INTEGER_ATTRIBUTES,
+    REVIEW_ATTRIBUTES,
+    SET_ATTRIBUTES,
+    STRING_ATTRIBUTES,
     NameKind,
     PolicyNames,
     is_valid_name,
@@ -65,17 +65,17 @@ def lint_rules(text: str, names: PolicyNames | None = None) -> tuple[LintProblem
     Raises:
         EngineError: `policy_stack_missing`.
     """
-    examined = parse_rules(text)
-    problems = list(examined.problems)
-    known = _LintAssumptions(names or PolicyNames())
-    for written in examined.written:
-        problems.extend(_RuleLinter(written, examined.positions, known).find_problems())
-    if not examined.problems:
-        problems.extend(_lint_unpermitted_actions(examined.written))
-        problems.extend(_lint_bypassable_column_rules(examined, known))
-        problems.extend(_lint_all_columns_withheld(examined, known))
-        problems.extend(lint_count_obligations(examined, known.names))
-        problems.extend(lint_value_obligations(examined, known.names))
+    parsed_rules = parse_rules(text)
+    problems = list(parsed_rules.problems)
+    assumptions = _LintAssumptions(names or PolicyNames())
+    for parsed_rule in parsed_rules.rules:
+        problems.extend(_RuleLinter(parsed_rule, parsed_rules.positions, assumptions).find_problems())
+    if not parsed_rules.problems:
+        problems.extend(_lint_unpermitted_actions(parsed_rules.rules))
+        problems.extend(_lint_bypassable_column_rules(parsed_rules, assumptions))
+        problems.extend(_lint_all_columns_withheld(parsed_rules, assumptions))
+        problems.extend(lint_count_obligations(parsed_rules, assumptions.names))
+        problems.extend(lint_value_obligations(parsed_rules, assumptions.names))
     return tuple(sorted(set(problems)))[:PROBLEMS_MAX]
 
 
@@ -85,13 +85,13 @@ def collect_names_in_rules(text: str, kind: NameKind) -> frozenset[str]:
     Raises:
         EngineError: `policy_stack_missing`.
     """
-    examined, known = parse_rules(text), _LintAssumptions(PolicyNames())
-    words = (
-        word
-        for rule in examined.written
-        for word in _RuleLinter(rule, examined.positions, known).iter_name_references()
+    parsed_rules, assumptions = parse_rules(text), _LintAssumptions(PolicyNames())
+    references = (
+        reference
+        for rule in parsed_rules.rules
+        for reference in _RuleLinter(rule, parsed_rules.positions, assumptions).iter_name_references()
     )
-    return frozenset(word.text for word in words if kind in word.kinds)
+    return frozenset(reference.text for reference in references if kind in reference.kinds)
 
 
 class _LintAssumptions:
@@ -106,17 +106,21 @@ class _LintAssumptions:
 # All rules together
 
 
-def _lint_unpermitted_actions(written: tuple[ParsedRule, ...]) -> Iterator[LintProblem]:
-    for action, what in (
+def _lint_unpermitted_actions(parsed_rules: tuple[ParsedRule, ...]) -> Iterator[LintProblem]:
+    for action, message in (
         ("materialize", "no rule permits `materialize`, so every step is refused"),
         ("include", "no rule permits `include`, so every table with declared columns is refused"),
     ):
-        if not any(parsed.rule.effect == "permit" and action in parsed.rule.actions for parsed in written):
+        if not any(
+            parsed.rule.effect == "permit" and action in parsed.rule.actions for parsed in parsed_rules
+        ):
             hint = "permit (principal, action, resource);"
-            yield LintProblem(1, 1, f"{action}_unpermitted", what, "warning", hint)
+            yield LintProblem(1, 1, f"{action}_unpermitted", message, "warning", hint)
 
 
-def _lint_bypassable_column_rules(examined: ParsedRules, known: _LintAssumptions) -> Iterator[LintProblem]:
+def _lint_bypassable_column_rules(
+    parsed_rules: ParsedRules, assumptions: _LintAssumptions
+) -> Iterator[LintProblem]:
     """Warn of the first rule on columns that an output escapes by declaring no columns.
 
     If a signed policy classes the columns of an asset, it refuses outputs without declared columns. Rules can refuse
@@ -125,32 +129,32 @@ def _lint_bypassable_column_rules(examined: ParsedRules, known: _LintAssumptions
     - It applies to some assets of the classification only, and one of them has no classed columns.
     - None of the assets that it applies to has classed columns.
     """
-    rules, positions = examined.written, examined.positions
+    rules, positions = parsed_rules.rules, parsed_rules.positions
     is_checked = any(
         "materialize" in parsed.rule.actions and "columns" in parsed.rule.facts for parsed in rules
     )
-    assets = known.names.assets
+    assets = assumptions.names.assets
     if assets is None or is_checked:
         return
-    premises = known.published["include"]
+    premises = assumptions.published["include"]
     for rule in rules:
         if rule.rule.actions != ("include",) or not _restricts_columns(rule, rules):
             continue
         # A class that follows a column is also judged if the output declares no columns.
-        picked = [
+        matching_assets = [
             asset
             for asset, state in zip(assets, premises.initial_states[1:], strict=True)
             if is_satisfiable_in_state(
                 {**state, "column_class": _build_column_class_domain(asset)}, premises, rule.policy
             )
         ]
-        bare = [asset for asset in picked if not asset.list_column_classes()]
-        if bare and (len(picked) < len(assets) or len(bare) == len(picked)):
-            what = f"an output of `{bare[0].pattern}` bypasses this column rule if it declares no columns"
+        unclassified = [asset for asset in matching_assets if not asset.list_column_classes()]
+        if unclassified and (len(matching_assets) < len(assets) or len(unclassified) == len(matching_assets)):
+            message = f"an output of `{unclassified[0].pattern}` bypasses this column rule if it declares no columns"
             hint = (
                 "refuse `materialize` when { context.columns == 0 }, or assign classes to the asset's columns"
             )
-            problem = positions.build_problem(rule.statement.effect.offset, "columns_optional", what, hint)
+            problem = positions.build_problem(rule.statement.effect.offset, "columns_optional", message, hint)
             yield replace(problem, severity="warning")
             return
 
@@ -161,22 +165,26 @@ def _build_column_class_domain(asset: AssetRule) -> TextDomain:
     )
 
 
-def _lint_all_columns_withheld(examined: ParsedRules, known: _LintAssumptions) -> Iterator[LintProblem]:
+def _lint_all_columns_withheld(
+    parsed_rules: ParsedRules, assumptions: _LintAssumptions
+) -> Iterator[LintProblem]:
     """Warn of rules that together withhold every column of an asset, at the last of them.
 
     A rule counts only if no request for the column escapes it. A rule without any condition has its own warning.
     """
-    premises, named = known.published["include"], known.names.named_columns
+    premises, purpose_columns = assumptions.published["include"], assumptions.names.named_columns
     rules = [
         parsed
-        for parsed in examined.written
+        for parsed in parsed_rules.rules
         if parsed.rule.effects.mode is OutcomeKind.RESTRICT
         and parsed.rule.actions == ("include",)
         and not parsed.rule.unconditional
     ]
-    for asset, state in zip(known.names.assets or (), premises.initial_states[1:], strict=False):
+    for asset, state in zip(assumptions.names.assets or (), premises.initial_states[1:], strict=False):
         withholding: set[int] = set()
-        for column_class, is_named in sorted({(c.column_class, c.name in named) for c in asset.columns}):
+        for column_class, is_named in sorted(
+            {(c.column_class, c.name in purpose_columns) for c in asset.columns}
+        ):
             column = {
                 **state,
                 "column_class": TextDomain("column class", only=frozenset({column_class})),
@@ -189,27 +197,27 @@ def _lint_all_columns_withheld(examined: ParsedRules, known: _LintAssumptions) -
             )
             withholding.add(next(certain, -1))
         if withholding and -1 not in withholding:
-            who = "this rule withholds" if len(withholding) == 1 else "this rule and others withhold"
-            what = (
-                f"`{asset.pattern}`: {who} every column listed in the policy, so the output would have no"
+            subject = "this rule withholds" if len(withholding) == 1 else "this rule and others withhold"
+            message = (
+                f"`{asset.pattern}`: {subject} every column listed in the policy, so the output would have no"
                 " columns"
             )
             token, hint = (
                 rules[max(withholding)].statement.effect,
                 "assign a different class to at least one column",
             )
-            problem = examined.positions.build_problem(token.offset, "nothing_left", what, hint)
+            problem = parsed_rules.positions.build_problem(token.offset, "nothing_left", message, hint)
             yield replace(problem, severity="warning")
 
 
-def _restricts_columns(written: ParsedRule, rules: Iterable[ParsedRule]) -> bool:
+def _restricts_columns(parsed_rule: ParsedRule, rules: Iterable[ParsedRule]) -> bool:
     """Whether a rule takes columns away, or gives only some of them."""
-    if written.rule.effect == "forbid":
+    if parsed_rule.rule.effect == "forbid":
         return True
-    permits = (other.rule for other in rules if other.rule.effect == "permit")
+    permits = (other_rule.rule for other_rule in rules if other_rule.rule.effect == "permit")
     if any("include" in rule.actions and rule.unconditional for rule in permits):
         return False
-    return bool(written.rule.attributes & {"column_class", "named"})
+    return bool(parsed_rule.rule.attributes & {"column_class", "named"})
 
 
 # One rule
@@ -229,19 +237,19 @@ class _RuleLinter:
     """Finds the doubtful parts of one valid rule."""
 
     def __init__(self, written: ParsedRule, positions: LineIndex, known: _LintAssumptions) -> None:
-        self._written = written
+        self._parsed_rule = written
         self._positions = positions
-        self._known = known
+        self._assumptions = known
         self._names = known.names
-        self._places = ExpressionTokens(written)
+        self._tokens = ExpressionTokens(written)
         self._problems: list[LintProblem] = []
 
     def find_problems(self) -> list[LintProblem]:
         self._check_annotations()
         self._check_blanket_refusal()
-        for word in self._iter_scope_references():
-            self._check_name(word)
-        for condition in self._written.policy["conditions"]:
+        for reference in self._iter_scope_references():
+            self._check_name(reference)
+        for condition in self._parsed_rule.policy["conditions"]:
             for atom in _iter_atomic_conditions(condition["body"]):
                 if not self._check_atom_names(atom):
                     self._check_constant(atom)
@@ -254,15 +262,15 @@ class _RuleLinter:
 
     def _check_satisfiable(self) -> None:
         """Warn if no request satisfies the rule. The classification counts only if no name is in doubt already."""
-        actions, effect = self._written.rule.actions, self._written.statement.effect
+        actions, effect = self._parsed_rule.rule.actions, self._parsed_rule.statement.effect
 
         def can_match(premises: _Premises) -> bool:
-            return any(is_satisfiable(premises[action], self._written.policy) for action in actions)
+            return any(is_satisfiable(premises[action], self._parsed_rule.policy) for action in actions)
 
-        if not can_match(self._known.language):
+        if not can_match(self._assumptions.language):
             self._warn(effect, "never_satisfied", "this rule can never match a request")
         elif all(problem.code != "name_unpublished" for problem in self._problems) and not can_match(
-            self._known.published
+            self._assumptions.published
         ):
             self._warn(
                 effect,
@@ -273,17 +281,17 @@ class _RuleLinter:
     # Names
 
     def _check_annotations(self) -> None:
-        statement, effects = self._written.statement, self._written.rule.effects
+        statement, effects = self._parsed_rule.statement, self._parsed_rule.rule.effects
         values = {entry.name.text: entry.value or entry.name for entry in statement.annotations}
         for obligation in effects.obliges:
-            known = (*OBLIGATIONS, *VALUE_OBLIGATIONS)
-            if obligation.code not in known:
-                what = f"this version of Comity does not support the obligation `{obligation.code}`"
+            supported = (*COUNT_OBLIGATIONS, *VALUE_OBLIGATIONS)
+            if obligation.code not in supported:
+                message = f"this version of Comity does not support the obligation `{obligation.code}`"
                 self._warn(
-                    values["obliges"], "obligation_unknown", what, suggest_name(obligation.code, known)
+                    values["obliges"], "obligation_unknown", message, suggest_name(obligation.code, supported)
                 )
             elif obligation.code == "min_count" and not is_valid_min_count(obligation.parameters):
-                what = (
+                message = (
                     "no step can meet this obligation, because min_count requires `column` and `least` (a"
                     " positive integer)"
                 )
@@ -291,21 +299,21 @@ class _RuleLinter:
                     unescape_column_name(str(obligation.parameters.get("column", "persons")))
                 )
                 hint = f"min_count(column={column}, least=5)"
-                self._warn(values["obliges"], "obligation_unknown", what, hint)
+                self._warn(values["obliges"], "obligation_unknown", message, hint)
         for need in effects.needs:
             name = str(need.parameters.get("class", ""))
             if need.code == "approval" and (name or self._names.authority_classes is not None):
                 self._check_name(_NameReference(name, values["needs"], "class", ("authority class",)))
             if need.code == CODE_REVIEW:
                 self._check_review(need, values["needs"])
-            fact = LIFTED_BY.get(need.code, "")
-            if fact and fact not in self._written.rule.facts:
-                what = (
+            fact = CONTEXT_FACT_BY_NEED.get(need.code, "")
+            if fact and fact not in self._parsed_rule.rule.facts:
+                message = (
                     f"this rule defers forever: it never checks `context.{fact}`, so meeting the requirement"
                     " has no effect"
                 )
                 hint = f'unless {{ context.approvals.contains("{name}") }}' if fact == "approvals" else ""
-                self._warn(values["needs"], "need_without_effect", what, hint)
+                self._warn(values["needs"], "need_without_effect", message, hint)
             elif fact == "approvals":
                 self._check_approval_class(name, values["needs"])
 
@@ -316,58 +324,60 @@ class _RuleLinter:
             if name in kinds:
                 self._check_name(_NameReference(str(value), needs, "class", (kinds[name],)))
             else:
-                what = f"`{CODE_REVIEW}` has no parameter `{name}`"
-                self._warn(needs, "need_without_effect", what, suggest_name(name, kinds) or "class | member")
-        if not REVIEW_FACTS & self._written.rule.facts:
-            what = "this rule defers forever: it never checks for code reviews, so a review has no effect"
+                message = f"`{CODE_REVIEW}` has no parameter `{name}`"
+                self._warn(
+                    needs, "need_without_effect", message, suggest_name(name, kinds) or "class | member"
+                )
+        if not REVIEW_ATTRIBUTES & self._parsed_rule.rule.facts:
+            message = "this rule defers forever: it never checks for code reviews, so a review has no effect"
             hint = "unless { context.code_reviewer_members.contains(principal.member) }"
-            self._warn(needs, "need_without_effect", what, hint)
+            self._warn(needs, "need_without_effect", message, hint)
 
     def _check_approval_class(self, name: str, needs: Token) -> None:
         """Warn if a rule waits for an approval of one class, and its conditions read only those of other classes."""
-        bodies = [condition["body"] for condition in self._written.policy["conditions"]]
-        words = [
-            word
+        bodies = [condition["body"] for condition in self._parsed_rule.policy["conditions"]]
+        references = [
+            reference
             for body in bodies
             for atom in _iter_atomic_conditions(body)
-            for word in self._iter_expression_references(atom)
+            for reference in self._iter_expression_references(atom)
         ]
-        read = {word.text for word in words if word.where == "approvals"}
+        checked_classes = {reference.text for reference in references if reference.where == "approvals"}
         approved = set(expand_class_ancestors([name], self._names.authority_within))
-        if self._names.authority_classes is None or not read or read & approved:
+        if self._names.authority_classes is None or not checked_classes or checked_classes & approved:
             return
         if any("isEmpty" in part for body in bodies for part in iter_subexpressions(body)):
             return
-        what = (
-            f"this approval has no effect: the rule checks for approvals from {', '.join(sorted(read))}, not"
+        message = (
+            f"this approval has no effect: the rule checks for approvals from {', '.join(sorted(checked_classes))}, not"
             f" from {name}"
         )
-        self._warn(needs, "need_without_effect", what, f"approval(class={min(read)})")
+        self._warn(needs, "need_without_effect", message, f"approval(class={min(checked_classes)})")
 
     def _check_blanket_refusal(self) -> None:
         """Warn of a rule that refuses every request, or every output with declared columns."""
-        rule, effect = self._written.rule, self._written.statement.effect
+        rule, effect = self._parsed_rule.rule, self._parsed_rule.statement.effect
         if rule.effect == "permit" or not rule.unconditional or rule.effects.mode is OutcomeKind.DEFER:
             return
         if rule.effects.mode is OutcomeKind.REFUSE and "materialize" in rule.actions:
             self._warn(effect, "refuses_everything", "this rule refuses every step")
         elif rule.effects.mode is OutcomeKind.REFUSE or rule.actions == ("include",):
-            what = "this rule refuses every output with declared columns"
-            self._warn(effect, "refuses_everything", what, 'when { resource.column_class == "CLASS" }')
+            message = "this rule refuses every output with declared columns"
+            self._warn(effect, "refuses_everything", message, 'when { resource.column_class == "CLASS" }')
 
     def iter_name_references(self) -> Iterator[_NameReference]:
         """The names in the scope and in the conditions of the rule."""
         yield from self._iter_scope_references()
-        for condition in self._written.policy["conditions"]:
+        for condition in self._parsed_rule.policy["conditions"]:
             yield from self._iter_expression_references(condition["body"])
 
     def _iter_scope_references(self) -> Iterator[_NameReference]:
-        for _, _, entity in iter_scope_entities(self._written.policy):
-            yield _build_entity_reference(entity, self._places.find_scope_token(entity["id"]))
+        for _, _, entity in iter_scope_entities(self._parsed_rule.policy):
+            yield _build_entity_reference(entity, self._tokens.find_scope_token(entity["id"]))
 
     def _check_atom_names(self, atom: Expression) -> bool:
         """Warn of the names in an atom. Returns whether one of them makes the atom constant."""
-        constants = [self._check_name(word) for word in self._iter_expression_references(atom)]
+        constants = [self._check_name(reference) for reference in self._iter_expression_references(atom)]
         return any(
             [
                 *constants,
@@ -378,53 +388,61 @@ class _RuleLinter:
     def _iter_expression_references(self, atom: Expression) -> Iterator[_NameReference]:
         for part in iter_subexpressions(atom):
             value: Any = part.get("Value")
-            if "Value" in part and not isinstance(value, str | int) and value["__entity"]["type"] in ENTITIES:
-                yield _build_entity_reference(value["__entity"], self._places.find_token(part))
-            ((operator, below),) = part.items()
-            if operator in _COMPARED:
-                sides = (below["left"], below["right"])
-                for one, other in (sides, sides[::-1]):
+            if (
+                "Value" in part
+                and not isinstance(value, str | int)
+                and value["__entity"]["type"] in ENTITY_KINDS
+            ):
+                yield _build_entity_reference(value["__entity"], self._tokens.find_token(part))
+            ((operator, arguments),) = part.items()
+            if operator in _COMPARISON_OPERATORS:
+                sides = (arguments["left"], arguments["right"])
+                for side, other_side in (sides, sides[::-1]):
                     attributes = sorted(
-                        set(map(get_attribute_name, _iter_value_expressions(one))) & KIND_OF.keys()
+                        set(map(get_attribute_name, _iter_value_expressions(side))) & ATTRIBUTE_KINDS.keys()
                     )
-                    kinds: tuple[NameKind, ...] = tuple(dict.fromkeys(KIND_OF[name] for name in attributes))
+                    kinds: tuple[NameKind, ...] = tuple(
+                        dict.fromkeys(ATTRIBUTE_KINDS[name] for name in attributes)
+                    )
                     if not attributes:
                         continue
-                    for literal in _iter_string_literals(other):
+                    for literal in _iter_string_literals(other_side):
                         yield _NameReference(
-                            literal["Value"], self._places.find_token(literal), attributes[0], kinds
+                            literal["Value"], self._tokens.find_token(literal), attributes[0], kinds
                         )
 
-    def _check_name(self, word: _NameReference) -> bool:
+    def _check_name(self, reference: _NameReference) -> bool:
         """Warn of a name that nothing has. Returns whether nothing can have the name at all."""
-        text, kinds = word.text, word.kinds
+        text, kinds = reference.text, reference.kinds
         if any(is_valid_name(kind, text) and self._names.has_name(kind, text) for kind in kinds):
             return False
         hint = next((hint for kind in kinds if (hint := self._names.suggest_name(kind, text))), "")
         if not any(is_valid_name(kind, text) for kind in kinds):
-            if word.where in (*ENTITIES, "class"):
-                self._warn(word.token, "name_unpublished", f"`{text}` is not a valid name", hint)
+            if reference.where in (*ENTITY_KINDS, "class"):
+                self._warn(reference.token, "name_unpublished", f"`{text}` is not a valid name", hint)
                 return True
-            verb = "contain" if word.where in SETS else "be"
-            self._warn(word.token, "comparison_constant", f"`{word.where}` can never {verb} `{text}`", hint)
+            verb = "contain" if reference.where in SET_ATTRIBUTES else "be"
+            self._warn(
+                reference.token, "comparison_constant", f"`{reference.where}` can never {verb} `{text}`", hint
+            )
             return True
-        self._warn(word.token, "name_unpublished", f"unknown name `{text}`", hint)
+        self._warn(reference.token, "name_unpublished", f"unknown name `{text}`", hint)
         return False
 
     def _check_like_pattern(self, part: Expression) -> bool:
         name, pattern = get_attribute_name(part["like"]["left"]), parse_like_pattern(part)
-        token, text = self._places.find_token(part), "".join("*" if c is None else c for c in pattern)
+        token, text = self._tokens.find_token(part), "".join("*" if c is None else c for c in pattern)
         if None not in pattern:
-            what = "`like` without `*` matches only the exact string"
-            self._warn(token, "like_without_wildcard", what, f'== "{text}" or like "{text}*"')
-        if name not in TEXTS:
+            message = "`like` without `*` matches only the exact string"
+            self._warn(token, "like_without_wildcard", message, f'== "{text}" or like "{text}*"')
+        if name not in STRING_ATTRIBUTES:
             return False
         if None not in pattern:
-            return self._check_name(_NameReference(text, token, name, (TEXTS[name],)))
+            return self._check_name(_NameReference(text, token, name, (STRING_ATTRIBUTES[name],)))
         if find_constant_value(
-            self._known.language["include"], part
-        ) is not False and not self._names.has_matching_name(TEXTS[name], pattern):
-            hint = self._names.suggest_name(TEXTS[name], text)
+            self._assumptions.language["include"], part
+        ) is not False and not self._names.has_matching_name(STRING_ATTRIBUTES[name], pattern):
+            hint = self._names.suggest_name(STRING_ATTRIBUTES[name], text)
             self._warn(token, "name_unpublished", f"no known name matches `{text}`", hint)
         return False
 
@@ -432,15 +450,18 @@ class _RuleLinter:
 
     def _check_constant(self, atom: Expression) -> None:
         values = {
-            find_constant_value(self._known.language[action], atom) for action in self._written.rule.actions
+            find_constant_value(self._assumptions.language[action], atom)
+            for action in self._parsed_rule.rule.actions
         }
         if len(values) == 1 and None not in values:
-            what, limits = (
+            message, limits = (
                 f"{_format_condition(atom)} is always {'true' if values.pop() else 'false'}",
                 self._explain_constant_condition(atom),
             )
             self._warn(
-                self._places.find_token(atom), "comparison_constant", f"{what}: {limits}" if limits else what
+                self._tokens.find_token(atom),
+                "comparison_constant",
+                f"{message}: {limits}" if limits else message,
             )
 
     def _explain_constant_condition(self, atom: Expression) -> str:
@@ -448,17 +469,17 @@ class _RuleLinter:
         names = {get_attribute_name(part) for part in iter_subexpressions(atom)} - {""}
         if names == {"member", "writer"}:
             return "an output's writer is always the requester's organization"
-        if names == {"columns"} and self._written.rule.actions == ("include",):
+        if names == {"columns"} and self._parsed_rule.rule.actions == ("include",):
             return "`include` is evaluated only for declared columns, so there is always at least one column"
         if len(names) != 1:
             return ""
         (name,) = names
-        if name in INTEGERS:
-            return f"`{name}` ranges from {INTEGERS[name][0]} to {INTEGERS[name][1]}"
+        if name in INTEGER_ATTRIBUTES:
+            return f"`{name}` ranges from {INTEGER_ATTRIBUTES[name][0]} to {INTEGER_ATTRIBUTES[name][1]}"
         return f"`{name}` can only be {' or '.join(CHOICES[name])}" if name in CHOICES else ""
 
 
-LIFTED_BY: Final[Mapping[str, str]] = {
+CONTEXT_FACT_BY_NEED: Final[Mapping[str, str]] = {
     "approval": "approvals",
     "corroboration": "weight",
     "fresh": "fresh",
@@ -467,36 +488,36 @@ LIFTED_BY: Final[Mapping[str, str]] = {
     "voucher": "input_vouched",
 }
 """By need: the attribute of the context that changes when it is met."""
-_COMPARED: Final = frozenset({"==", "!=", "contains", "containsAll", "containsAny"})
+_COMPARISON_OPERATORS: Final = frozenset({"==", "!=", "contains", "containsAll", "containsAny"})
 
 
 def _build_entity_reference(entity: Mapping[str, str], token: Token) -> _NameReference:
-    kind = ENTITIES[entity["type"]]
+    kind = ENTITY_KINDS[entity["type"]]
     return _NameReference(entity["id"], token, entity["type"], (kind,))
 
 
 def _iter_atomic_conditions(expression: Expression) -> Iterator[Expression]:
     """The parts of a condition that `&&`, `||`, `!` and `if` connect, but for literals and tests of types."""
-    waiting = [expression]
+    pending = [expression]
     # In a loop: a chain of operators is nested as deep as it is long.
-    while waiting:
-        part = waiting.pop()
-        ((operator, below),) = part.items()
+    while pending:
+        part = pending.pop()
+        ((operator, arguments),) = part.items()
         if operator in ("&&", "||", "!", "if-then-else"):
-            waiting += get_operands(part)
-        elif operator != "Value" and (operator != "is" or "in" in below):
+            pending += get_operands(part)
+        elif operator != "Value" and (operator != "is" or "in" in arguments):
             yield part
 
 
 def _iter_value_expressions(expression: Expression) -> Iterator[Expression]:
     """The expressions that can give a value: the expression itself, the members of a set, the branches of an `if`."""
-    waiting = [expression]
-    while waiting:
-        part = waiting.pop()
+    pending = [expression]
+    while pending:
+        part = pending.pop()
         if "Set" in part:
-            waiting += part["Set"]
+            pending += part["Set"]
         elif "if-then-else" in part:
-            waiting += [part["if-then-else"]["then"], part["if-then-else"]["else"]]
+            pending += [part["if-then-else"]["then"], part["if-then-else"]["else"]]
         else:
             yield part
 
@@ -507,14 +528,14 @@ def _iter_string_literals(expression: Expression) -> Iterator[Expression]:
 
 def _format_condition(atom: Expression) -> str:
     """The text of an atom for a message: an attribute, or a comparison of attributes and literals. Else `this`."""
-    ((operator, below),) = atom.items()
+    ((operator, arguments),) = atom.items()
     if operator == ".":
-        return f"`{below['attr']}`"
+        return f"`{arguments['attr']}`"
     if operator not in ("==", "!=", "<", "<=", ">", ">="):
         return "this"
     sides = [
         get_attribute_name(side) or _format_literal(side.get("Value"))
-        for side in (below["left"], below["right"])
+        for side in (arguments["left"], arguments["right"])
     ]
     return f"`{sides[0]} {operator} {sides[1]}`" if all(sides) else "this"
 

@@ -3,9 +3,9 @@
 Cedar's parser recurses on the native stack. A few kilobytes of nested brackets end the process, and the depth that is
 too much depends on the thread that parses. There are therefore two safeguards for every text:
 
-- `read_statements` reads the text first, in a loop instead of by recursion. It passes on only rules within the bounds
+- `split_rule_statements` reads the text first, in a loop instead of by recursion. It passes on only rules within the bounds
   below. Within these bounds every engine gives the same result on any stack.
-- `on_deep_stack` runs parsing and evaluation on one thread whose stack is far larger than these bounds need.
+- `run_on_deep_stack` runs parsing and evaluation on one thread whose stack is far larger than these bounds need.
 
 The lexer here has to see brackets wherever Cedar's lexer does. It therefore accepts a narrower language than Cedar's:
 ASCII outside of strings and comments, strings that end on their line, and no character that one of the two lexers
@@ -38,7 +38,7 @@ RULE_TOKENS_MAX: Final = 400
 """Tokens of one rule. They bound every nesting that needs no bracket: chains of operators and attributes. At
 400, threads of 2 MB and of 64 MB agree on every shape; one of 512 kB reaches the engine's own limit in a chain of
 about 90 terms, and then has no verdict."""
-BRACKETS_DEEP_MAX: Final = 16
+BRACKET_DEPTH_MAX: Final = 16
 """Open brackets. About 25 nested conditions in brackets end a thread of 256 kB."""
 CONDITIONALS_MAX: Final = 32
 """`if` in one rule: they nest without brackets."""
@@ -169,7 +169,7 @@ _TOKEN = re.compile(
     """,
     re.VERBOSE,
 )
-_CLOSES: Final = {")": "(", "]": "[", "}": "{"}
+_OPENING_BRACKETS: Final = {")": "(", "]": "[", "}": "{"}
 
 
 def split_rule_statements(text: str) -> RuleStatements:
@@ -181,8 +181,8 @@ def split_rule_statements(text: str) -> RuleStatements:
         )
     bad = _FORBIDDEN.search(text)
     if bad is not None:
-        what = f"the character U+{ord(bad.group()):04X} is not allowed in a policy"
-        return _build_rejection(positions, bad.start(), "character_forbidden", what)
+        message = f"the character U+{ord(bad.group()):04X} is not allowed in a policy"
+        return _build_rejection(positions, bad.start(), "character_forbidden", message)
     return _split_into_rules(text, positions)
 
 
@@ -195,7 +195,7 @@ class _RuleLimitChecker:
     """Counts the parts of one rule that have bounds."""
 
     tokens: list[Token] = field(default_factory=list[Token])
-    open: list[Token] = field(default_factory=list[Token])
+    open_brackets: list[Token] = field(default_factory=list[Token])
     conditionals: int = 0
     unary: int = 0
 
@@ -216,10 +216,12 @@ class _RuleLimitChecker:
             if self.conditionals > CONDITIONALS_MAX:
                 return "conditionals_many", f"more than {CONDITIONALS_MAX} `if` expressions in one rule"
         elif text in ("(", "[", "{"):
-            self.open.append(token)
-            if len(self.open) > BRACKETS_DEEP_MAX:
-                return "brackets_deep", f"brackets are nested more than {BRACKETS_DEEP_MAX} levels deep"
-        elif text in _CLOSES and (not self.open or self.open.pop().text != _CLOSES[text]):
+            self.open_brackets.append(token)
+            if len(self.open_brackets) > BRACKET_DEPTH_MAX:
+                return "brackets_deep", f"brackets are nested more than {BRACKET_DEPTH_MAX} levels deep"
+        elif text in _OPENING_BRACKETS and (
+            not self.open_brackets or self.open_brackets.pop().text != _OPENING_BRACKETS[text]
+        ):
             return "brackets_unbalanced", f"`{text}` has no matching opening bracket"
         return None
 
@@ -232,18 +234,18 @@ def _split_into_rules(text: str, positions: LineIndex) -> RuleStatements:
         match = _TOKEN.match(text, offset)
         if match is None:
             quote = text[offset] == '"'
-            what = "unterminated string" if quote else f"unexpected character `{text[offset]}`"
+            message = "unterminated string" if quote else f"unexpected character `{text[offset]}`"
             return _build_rejection(
-                positions, offset, "string_open" if quote else "character_unexpected", what
+                positions, offset, "string_open" if quote else "character_unexpected", message
             )
         offset = match.end()
         if match.lastgroup == "space":
             continue
         token = Token(match.group(), match.start())
-        broken = rule.add_token(token)
-        if broken is not None:
-            return _build_rejection(positions, token.offset, *broken)
-        if token.text == ";" and not rule.open:
+        violation = rule.add_token(token)
+        if violation is not None:
+            return _build_rejection(positions, token.offset, *violation)
+        if token.text == ";" and not rule.open_brackets:
             statements.append(_build_rule_statement(text, rule.tokens))
             rule = _RuleLimitChecker()
             if len(statements) > RULES_MAX:
@@ -251,15 +253,17 @@ def _split_into_rules(text: str, positions: LineIndex) -> RuleStatements:
                     positions, token.offset, "rules_many", f"too many rules (the limit is {RULES_MAX})"
                 )
     problems: tuple[LintProblem, ...] = ()
-    if rule.open:
-        opened = rule.open[-1]
+    if rule.open_brackets:
+        unclosed = rule.open_brackets[-1]
         problems = (
-            positions.build_problem(opened.offset, "brackets_unbalanced", f"`{opened.text}` is never closed"),
+            positions.build_problem(
+                unclosed.offset, "brackets_unbalanced", f"`{unclosed.text}` is never closed"
+            ),
         )
     elif rule.tokens:
         last = rule.tokens[-1]
-        what = "the last rule is not terminated"
-        problems = (positions.build_problem(last.offset, "rule_open", what, "add `;` at the end"),)
+        message = "the last rule is not terminated"
+        problems = (positions.build_problem(last.offset, "rule_open", message, "add `;` at the end"),)
     return RuleStatements(tuple(statements), problems, positions)
 
 
@@ -317,11 +321,11 @@ class _DeepStackWorker:
                 return
             thread = threading.Thread(target=self._serve, name="comity-policy", daemon=True)
             try:
-                before = threading.stack_size(STACK_BYTES)
+                previous_stack_size = threading.stack_size(STACK_BYTES)
                 try:
                     thread.start()
                 finally:
-                    threading.stack_size(before)
+                    threading.stack_size(previous_stack_size)
             except (ValueError, RuntimeError) as exc:
                 raise EngineError(
                     "policy_stack_missing", f"cannot start a thread with a large enough stack: {exc}"
@@ -371,7 +375,7 @@ def run_on_deep_stack(call: Callable[[], T]) -> T:
 
 
 def mark_thread_as_deep_stack() -> None:
-    """Declare that the calling thread has a stack of `STACK_BYTES` or more, so that `on_deep_stack` runs calls on it.
+    """Declare that the calling thread has a stack of `STACK_BYTES` or more, so that `run_on_deep_stack` runs calls on it.
 
     Do not call it on a thread with a smaller stack: its verdicts might differ from those of all other nodes.
     """

@@ -16,8 +16,8 @@ from comity.protocol.bodies.execution import ColumnAnnotation
 from comity.protocol.bodies.outcome import Obligation, Outcome, merge_reasons
 from comity.protocol.decision_inputs.column_classes import compute_column_key
 from comity.protocol.decision_inputs.value_obligations import (
-    CONDITIONS,
     REPLACEMENTS,
+    ROW_FILTERS,
     expand_class_to_columns,
     resolve_obligation_columns,
 )
@@ -42,19 +42,20 @@ def attach_obligation_columns(
 
     The step then looks the class up among its table's columns. A condition without its column lets no row through.
     """
-    wanted = obligation.parameters.get("class")
+    target_class = obligation.parameters.get("class")
 
     def has_class(column: ColumnWithClasses) -> bool:
-        return wanted in (column.column_class, *(name for name, _ in column.inherited_classes))
+        return target_class in (column.column_class, *(name for name, _ in column.inherited_classes))
 
-    names_columns = {"column", "columns"} & obligation.parameters.keys()
-    if wanted is None or names_columns or any(map(has_class, undeclared)):
+    column_parameters = {"column", "columns"} & obligation.parameters.keys()
+    if target_class is None or column_parameters or any(map(has_class, undeclared)):
         return [obligation]
     names = [unescape_column_name(column.name) for column in declared if has_class(column)]
-    if not names and obligation.code in CONDITIONS:
+    if not names and obligation.code in ROW_FILTERS:
         return [obligation]
     return [
-        Obligation(obligation.code, named) for named in expand_class_to_columns(obligation.parameters, names)
+        Obligation(obligation.code, parameters)
+        for parameters in expand_class_to_columns(obligation.parameters, names)
     ]
 
 
@@ -73,12 +74,12 @@ def extend_to_copied_columns(outcome: Outcome, notes: Sequence[ColumnAnnotation]
             names = [
                 note.name for note in copies if replaced.intersection(map(compute_column_key, note.copy_of))
             ]
-            lacking = [
+            uncovered_copies = [
                 unescape_column_name(name) for name in names if compute_column_key(name) not in replaced
             ]
             added += (
-                Obligation(obligation.code, named)
-                for named in expand_class_to_columns(obligation.parameters, lacking)
+                Obligation(obligation.code, parameters)
+                for parameters in expand_class_to_columns(obligation.parameters, uncovered_copies)
             )
     if not added:
         return outcome

@@ -21,7 +21,7 @@ from comity.attestation.policy.vocabulary import (
 )
 from comity.protocol.serialization.identifiers import matches_pattern
 
-CLOSED_UPWARDS: Final[frozenset[NameKind]] = frozenset({"authority class", "data class"})
+HIERARCHICAL_KINDS: Final[frozenset[NameKind]] = frozenset({"authority class", "data class"})
 """Kinds of classes. A set that holds a class also holds all classes that the class lies within."""
 
 
@@ -29,10 +29,10 @@ CLOSED_UPWARDS: Final[frozenset[NameKind]] = frozenset({"authority class", "data
 class BoolDomain:
     """One of two values, or both."""
 
-    may: frozenset[bool] = frozenset({False, True})
+    values: frozenset[bool] = frozenset({False, True})
 
     def narrow_to(self, value: bool) -> BoolDomain | None:  # noqa: FBT001  # it is the value
-        return BoolDomain(frozenset({value})) if value in self.may else None
+        return BoolDomain(frozenset({value})) if value in self.values else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,18 +50,18 @@ class IntegerDomain:
         return self.intervals[-1][1]
 
     def narrow_to_range(self, least: int | None = None, most: int | None = None) -> IntegerDomain | None:
-        left = tuple(
+        remaining = tuple(
             (low, high)
-            for one, other in self.intervals
-            if (low := one if least is None else max(one, least))
-            <= (high := other if most is None else min(other, most))
+            for start, end in self.intervals
+            if (low := start if least is None else max(start, least))
+            <= (high := end if most is None else min(end, most))
         )
-        return IntegerDomain(left) if left else None
+        return IntegerDomain(remaining) if remaining else None
 
     def exclude_value(self, value: int) -> IntegerDomain | None:
         below, above = self.narrow_to_range(most=value - 1), self.narrow_to_range(least=value + 1)
-        left = (*(below.intervals if below else ()), *(above.intervals if above else ()))
-        return IntegerDomain(left) if left else None
+        remaining = (*(below.intervals if below else ()), *(above.intervals if above else ()))
+        return IntegerDomain(remaining) if remaining else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,17 +78,17 @@ class TextDomain:
 
     kind: NameKind
     only: frozenset[str] | None = None
-    never: frozenset[str] = frozenset()
+    excluded: frozenset[str] = frozenset()
     shapes: tuple[Glob, ...] | None = None
     like: tuple[Glob, ...] = ()
-    outside: tuple[str, ...] = ()
+    excluded_patterns: tuple[str, ...] = ()
 
     def narrow_to(self, names: Iterable[str]) -> TextDomain | None:
-        wanted = frozenset(name for name in names if is_valid_name(self.kind, name))
-        return replace(self, only=wanted if self.only is None else self.only & wanted).prune()
+        allowed = frozenset(name for name in names if is_valid_name(self.kind, name))
+        return replace(self, only=allowed if self.only is None else self.only & allowed).prune()
 
     def exclude_values(self, names: Iterable[str]) -> TextDomain | None:
-        return replace(self, never=self.never.union(names)).prune()
+        return replace(self, excluded=self.excluded.union(names)).prune()
 
     def require_match(self, pattern: Glob) -> TextDomain | None:
         return (
@@ -106,15 +106,15 @@ class TextDomain:
             shapes = self.shapes or (parse_glob("*"),)
             possible = any(all(globs_overlap(shape, pattern) for pattern in self.like) for shape in shapes)
             return self if possible else None
-        left = frozenset(name for name in self.only - self.never if self._matches_patterns(name))
-        return replace(self, only=left, never=frozenset()) if left else None
+        remaining = frozenset(name for name in self.only - self.excluded if self._matches_patterns(name))
+        return replace(self, only=remaining, excluded=frozenset()) if remaining else None
 
     def _matches_patterns(self, name: str) -> bool:
-        exactly: Glob = tuple(name)
+        literal_pattern: Glob = tuple(name)
         return (
-            (self.shapes is None or any(globs_overlap(shape, exactly) for shape in self.shapes))
-            and all(globs_overlap(pattern, exactly) for pattern in self.like)
-            and not any(matches_pattern(pattern, name) for pattern in self.outside)
+            (self.shapes is None or any(globs_overlap(shape, literal_pattern) for shape in self.shapes))
+            and all(globs_overlap(pattern, literal_pattern) for pattern in self.like)
+            and not any(matches_pattern(pattern, name) for pattern in self.excluded_patterns)
         )
 
 
@@ -136,22 +136,22 @@ class SetDomain:
     empty: bool | None = None
 
     def _add_ancestor_classes(self, names: Iterable[str]) -> frozenset[str]:
-        return add_ancestor_classes(names) if self.kind in CLOSED_UPWARDS else frozenset(names)
+        return add_ancestor_classes(names) if self.kind in HIERARCHICAL_KINDS else frozenset(names)
 
     def can_contain(self, name: str) -> bool:
-        wanted = self._add_ancestor_classes((name,))
+        required = self._add_ancestor_classes((name,))
         return (
             self.empty is not True
             and is_valid_name(self.kind, name)
-            and not wanted & self.lacks
-            and (self.within is None or wanted <= self.within)
+            and not required & self.lacks
+            and (self.within is None or required <= self.within)
         )
 
     def require_all(self, names: Iterable[str]) -> SetDomain | None:
-        wanted = frozenset(names)
-        if not all(self.can_contain(name) for name in wanted):
+        required = frozenset(names)
+        if not all(self.can_contain(name) for name in required):
             return None
-        return replace(self, has=self.has | self._add_ancestor_classes(wanted))
+        return replace(self, has=self.has | self._add_ancestor_classes(required))
 
     def require_any(self, names: Iterable[str]) -> SetDomain | None:
         possible = [name for name in set(names) if self.can_contain(name)]
@@ -160,20 +160,20 @@ class SetDomain:
         return self.require_all(possible) if len(possible) == 1 else self.constrain_emptiness(False)
 
     def exclude_values(self, names: Iterable[str]) -> SetDomain | None:
-        unwanted = self.lacks.union(names)
+        excluded = self.lacks.union(names)
         # `has` also holds the classes that its classes lie within, so a lacking class is found in it.
-        if unwanted & self.has or (
-            self.empty is False and self.within is not None and self.within <= unwanted
+        if excluded & self.has or (
+            self.empty is False and self.within is not None and self.within <= excluded
         ):
             return None
-        return replace(self, lacks=unwanted)
+        return replace(self, lacks=excluded)
 
     def require_subset_of(self, names: Iterable[str]) -> SetDomain | None:
         allowed = frozenset(names)
-        left = allowed if self.within is None else allowed & self.within
-        if not self.has <= left or (self.empty is False and not left - self.lacks):
+        remaining = allowed if self.within is None else allowed & self.within
+        if not self.has <= remaining or (self.empty is False and not remaining - self.lacks):
             return None
-        return replace(self, within=left)
+        return replace(self, within=remaining)
 
     def constrain_emptiness(self, empty: bool) -> SetDomain | None:  # noqa: FBT001  # it is what is said of it
         if self.empty is not None and self.empty is not empty:

@@ -30,7 +30,7 @@ from comity.attestation.policy.nesting_guard import (
     split_rule_statements,
 )
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.value_obligations import LISTS, PERIOD
+from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS, PERIOD
 from comity.protocol.errors import DecodeError
 
 _cedarpy: Any = cedarpy
@@ -43,7 +43,7 @@ ACTIONS: Final[tuple[Action, ...]] = ("materialize", "include")
 
 REPORTED_MAX: Final = 20
 """Problems that the text of one `DecodeError` lists."""
-COMPILED_MAX: Final = 64
+CACHED_COMPILATIONS_MAX: Final = 64
 """Compiled texts that are kept: bundles and owner policies of the epochs in use."""
 
 # The part of Cedar's expressions that rules may use, by the names of Cedar's JSON policy format.
@@ -65,7 +65,7 @@ class Rule:
         unconditional: every request of its actions satisfies it.
         facts: the attributes of the context that its conditions read.
         attributes: the attributes of entities that its conditions read.
-        policy: its text as a `permit` (see `Slice`).
+        policy: its text as a `permit` (see `ActionRules`).
     """
 
     id: str
@@ -110,7 +110,7 @@ class CompiledRules:
     digest: bytes
     rules: tuple[Rule, ...] = field(repr=False)
     attributes: frozenset[str] = field(repr=False)
-    named: frozenset[str] = field(repr=False)
+    referenced_types: frozenset[str] = field(repr=False)
     materialize: ActionRules = field(repr=False)
     include: ActionRules = field(repr=False)
 
@@ -133,7 +133,7 @@ class ParsedRule:
 class ParsedRules:
     """The valid rules of a text, and all problems of the text."""
 
-    written: tuple[ParsedRule, ...]
+    rules: tuple[ParsedRule, ...]
     problems: tuple[LintProblem, ...]
     positions: LineIndex = field(repr=False)
 
@@ -157,7 +157,7 @@ def describe_unsupported_rule(text: str, edition: Edition) -> str:
             return f"the rule {rule.id} reads context.{min(new)}"
         if ("min_group_rows", "distinct") in used:
             return f"the rule {rule.id} uses `distinct`"
-        if any((code, PERIOD) in used for code in LISTS):
+        if any((code, PERIOD) in used for code in LIST_FILTERS):
             return f"the rule {rule.id} uses `{PERIOD}`"
     return ""
 
@@ -177,13 +177,13 @@ def compile_rules(text: str) -> CompiledRules:
     raise DecodeError(f"invalid policy rules: {listed}{more}")
 
 
-@functools.lru_cache(maxsize=COMPILED_MAX)
+@functools.lru_cache(maxsize=CACHED_COMPILATIONS_MAX)
 def _compile_cached(text: str) -> CompiledRules | tuple[LintProblem, ...]:
     """Compile a text, or return its problems. Both results are cached, so that trying again costs nothing."""
-    examined = parse_rules(text)
-    if examined.problems:
-        return examined.problems
-    rules = tuple(written.rule for written in examined.written)
+    parsed_rules = parse_rules(text)
+    if parsed_rules.problems:
+        return parsed_rules.problems
+    rules = tuple(parsed_rule.rule for parsed_rule in parsed_rules.rules)
     try:
         materialize, include = run_on_deep_stack(
             lambda: (_build_action_rules(rules, "materialize"), _build_action_rules(rules, "include"))
@@ -195,7 +195,9 @@ def _compile_cached(text: str) -> CompiledRules | tuple[LintProblem, ...]:
         digest=digest,
         rules=rules,
         attributes=frozenset[str]().union(*(rule.attributes for rule in rules)),
-        named=frozenset(kind for written in examined.written for kind, _ in written.entities),
+        referenced_types=frozenset(
+            kind for parsed_rule in parsed_rules.rules for kind, _ in parsed_rule.entities
+        ),
         materialize=materialize,
         include=include,
     )
@@ -209,17 +211,17 @@ def _convert_engine_error(error: EngineError) -> LintProblem:
 
 
 def _build_action_rules(rules: tuple[Rule, ...], action: Action) -> ActionRules:
-    applying = tuple(rule for rule in rules if action in rule.actions)
+    applicable = tuple(rule for rule in rules if action in rule.actions)
     policies: cedarpy.PolicySet | None = None
-    if not all(rule.effect == "permit" and rule.unconditional for rule in applying):
-        text = "\n".join(rule.policy for rule in applying)
+    if not all(rule.effect == "permit" and rule.unconditional for rule in applicable):
+        text = "\n".join(rule.policy for rule in applicable)
         policies = call_engine(lambda: cedarpy.PolicySet.from_str(text))
-        if len(policies) != len(applying):
+        if len(policies) != len(applicable):
             raise EngineError(
-                "policy_engine_failed", f"Cedar parsed {len(policies)} policies from {len(applying)} rules"
+                "policy_engine_failed", f"Cedar parsed {len(policies)} policies from {len(applicable)} rules"
             )
-    facts = frozenset[str]().union(*(rule.facts for rule in applying))
-    return ActionRules(rules=applying, policies=policies, facts=facts)
+    facts = frozenset[str]().union(*(rule.facts for rule in applicable))
+    return ActionRules(rules=applicable, policies=policies, facts=facts)
 
 
 def read_cedar_schema() -> str:
@@ -238,37 +240,39 @@ def parse_rules(text: str) -> ParsedRules:
     Raises:
         EngineError: `policy_stack_missing`.
     """
-    read = split_rule_statements(text)
-    if not read.statements:
-        return ParsedRules((), read.problems, read.positions)
-    written, in_rules = run_on_deep_stack(lambda: _parse_statements(read.statements, read.positions))
-    problems = tuple(sorted({*read.problems, *in_rules})[:PROBLEMS_MAX])
-    return ParsedRules(written, problems, read.positions)
+    split_result = split_rule_statements(text)
+    if not split_result.statements:
+        return ParsedRules((), split_result.problems, split_result.positions)
+    valid_rules, rule_problems = run_on_deep_stack(
+        lambda: _parse_statements(split_result.statements, split_result.positions)
+    )
+    problems = tuple(sorted({*split_result.problems, *rule_problems})[:PROBLEMS_MAX])
+    return ParsedRules(valid_rules, problems, split_result.positions)
 
 
 def _parse_statements(
     statements: tuple[RuleStatement, ...], positions: LineIndex
 ) -> tuple[tuple[ParsedRule, ...], list[LintProblem]]:
-    written: list[ParsedRule] = []
+    valid_rules: list[ParsedRule] = []
     problems: list[LintProblem] = []
     ids: set[str] = set()
     for statement in statements:
         try:
-            examination = _RuleParser(statement)
+            parser = _RuleParser(statement)
             # Any other exception that a text causes is reported as a problem of the text, too.
-            rule = call_engine(functools.partial(examination.parse_and_validate, ids))
+            rule = call_engine(functools.partial(parser.parse_and_validate, ids))
         except EngineError as exc:
             problems.append(_convert_engine_error(exc))
             continue
         problems.extend(
             positions.build_problem(token.offset, code, message, hint)
-            for token, code, message, hint in examination.problems
+            for token, code, message, hint in parser.problems
         )
-        if rule is not None and not examination.problems:
-            written.append(rule)
+        if rule is not None and not parser.problems:
+            valid_rules.append(rule)
         if len(problems) >= PROBLEMS_MAX:
             break
-    return tuple(written), problems
+    return tuple(valid_rules), problems
 
 
 class _RuleParser:
@@ -291,17 +295,17 @@ class _RuleParser:
             )
             return None
         (policy,) = parsed["staticPolicies"].values()
-        checked = call_engine(lambda: _cedarpy.validate_policies(statement.text, _load_schema()))
-        self.problems.extend(translate_type_errors(statement, [error.error for error in checked.errors]))
-        if not checked.validation_passed and not checked.errors:
+        validation = call_engine(lambda: _cedarpy.validate_policies(statement.text, _load_schema()))
+        self.problems.extend(translate_type_errors(statement, [error.error for error in validation.errors]))
+        if not validation.validation_passed and not validation.errors:
             self.problems.append(
                 (statement.effect, "type_wrong", "the rule does not match Comity's Cedar schema", "")
             )
-        reading = RuleUsageCollector()
-        reading.visit_rule(policy)
-        for code, word in reading.unsupported:
+        usage = RuleUsageCollector()
+        usage.visit_rule(policy)
+        for code, word in usage.unsupported:
             token = statement.find_token(word) or statement.effect
-            self.problems.append((token, code, _UNSUPPORTED[code].format(word), ""))
+            self.problems.append((token, code, _UNSUPPORTED_MESSAGES[code].format(word), ""))
         values = {name: value or "" for name, value in policy.get("annotations", {}).items()}
         actions = _get_scope_actions(policy["action"])
         annotations = AnnotationParser(statement, values, actions)
@@ -311,12 +315,12 @@ class _RuleParser:
             actions=actions,
             effects=annotations.parse_effects(policy["effect"]),
             unconditional=_is_unconditional(policy),
-            facts=frozenset(reading.facts),
-            attributes=frozenset(reading.attributes),
+            facts=frozenset(usage.facts),
+            attributes=frozenset(usage.attributes),
             policy=_rewrite_as_permit(statement),
         )
         self.problems.extend(annotations.problems)
-        return ParsedRule(rule, statement, tuple(reading.entities), policy)
+        return ParsedRule(rule, statement, tuple(usage.entities), policy)
 
 
 def _rewrite_as_permit(statement: RuleStatement) -> str:
@@ -328,8 +332,8 @@ def _get_scope_actions(scope: dict[str, Any]) -> tuple[Action, ...]:
     if scope["op"] == "All":
         return ACTIONS
     entities = scope["entities"] if "entities" in scope else [scope["entity"]]
-    named = {entity["id"] for entity in entities if entity["type"] == "Action"}
-    return tuple(action for action in ACTIONS if action in named)
+    action_ids = {entity["id"] for entity in entities if entity["type"] == "Action"}
+    return tuple(action for action in ACTIONS if action in action_ids)
 
 
 def _is_unconditional(policy: dict[str, Any]) -> bool:
@@ -341,7 +345,7 @@ def _is_unconditional(policy: dict[str, Any]) -> bool:
     return not policy["conditions"] and all(s["op"] in ("All", "is") and "in" not in s for s in scopes)
 
 
-_UNSUPPORTED: Final = {
+_UNSUPPORTED_MESSAGES: Final = {
     "column_named": (
         "a rule can match columns only by their attributes and cannot refer to a specific column"
     ),

@@ -19,9 +19,9 @@ from comity.attestation.policy.possible_values import BoolDomain, Domain, Intege
 from comity.attestation.policy.rules import Action
 from comity.attestation.policy.text_positions import Expression, flatten_operator_chain, get_attribute_name
 from comity.attestation.policy.vocabulary import (
-    INTEGERS,
-    SETS,
-    TEXTS,
+    INTEGER_ATTRIBUTES,
+    SET_ATTRIBUTES,
+    STRING_ATTRIBUTES,
     Glob,
     PolicyNames,
     add_ancestor_classes,
@@ -40,8 +40,8 @@ STEPS_MAX: Final = 5_000
 parts beyond it count as possible."""
 
 _Narrow: TypeAlias = Callable[[Domain], Domain | None]
-_CLASSES: Final = {"AuthorityClass": "principal in", "DataClass": "resource in"}
-_TRUTHS: Final = (
+_MEMBERSHIP_KEYS: Final = {"AuthorityClass": "principal in", "DataClass": "resource in"}
+_BOOLEAN_ATTRIBUTES: Final = (
     "code_by_agent",
     "external_effect",
     "fresh",
@@ -84,7 +84,7 @@ class RequestAssumptions:
         return {
             **self._base_state,
             "column_class": TextDomain("column class", only=column_classes),
-            "name": TextDomain("asset", shapes=(parse_glob(rule.pattern),), outside=earlier),
+            "name": TextDomain("asset", shapes=(parse_glob(rule.pattern),), excluded_patterns=earlier),
             "resource in": SetDomain("data class", has=classes, within=classes),
         }
 
@@ -98,10 +98,17 @@ class RequestAssumptions:
 
     @cached_property
     def _base_state(self) -> dict[str, Domain]:
-        state: dict[str, Domain] = {name: IntegerDomain((bounds,)) for name, bounds in INTEGERS.items()}
-        state.update({name: BoolDomain() for name in _TRUTHS})
-        state.update({name: TextDomain(kind, shapes=get_name_patterns(kind)) for name, kind in TEXTS.items()})
-        state.update({name: SetDomain(kind) for name, kind in SETS.items()})
+        state: dict[str, Domain] = {
+            name: IntegerDomain((bounds,)) for name, bounds in INTEGER_ATTRIBUTES.items()
+        }
+        state.update({name: BoolDomain() for name in _BOOLEAN_ATTRIBUTES})
+        state.update(
+            {
+                name: TextDomain(kind, shapes=get_name_patterns(kind))
+                for name, kind in STRING_ATTRIBUTES.items()
+            }
+        )
+        state.update({name: SetDomain(kind) for name, kind in SET_ATTRIBUTES.items()})
         state["subject"] = TextDomain("subject", shapes=get_name_patterns("subject"))
         state["kind"] = TextDomain("kind", only=frozenset({"person", "agent", "automation"}))
         state["member"] = TextDomain("organization", only=self.names.members)
@@ -123,63 +130,71 @@ class RequestAssumptions:
             **self._base_state,
             "column_class": TextDomain("column class", only=self._inheritable_column_classes),
             "name": TextDomain(
-                "asset", shapes=get_name_patterns("asset"), outside=tuple(rule.pattern for rule in rules)
+                "asset",
+                shapes=get_name_patterns("asset"),
+                excluded_patterns=tuple(rule.pattern for rule in rules),
             ),
             "resource in": SetDomain("data class", within=self.names.get_known_names("data class")),
         }
 
 
-def is_satisfiable(premises: RequestAssumptions, policy: Mapping[str, Any]) -> bool:
+def is_satisfiable(assumptions: RequestAssumptions, policy: Mapping[str, Any]) -> bool:
     """Whether some request satisfies a rule in Cedar's JSON policy format."""
-    return any(is_satisfiable_in_state(state, premises, policy) for state in premises.initial_states)
+    return any(is_satisfiable_in_state(state, assumptions, policy) for state in assumptions.initial_states)
 
 
 def is_satisfiable_for_assets(assets: Iterable[str], policy: Mapping[str, Any]) -> bool:
     """Whether some request to materialize one of some assets satisfies a rule."""
-    premises = RequestAssumptions("materialize")
-    state = {**premises.initial_states[0], "name": TextDomain("asset", only=frozenset(assets))}
-    return is_satisfiable_in_state(state, premises, policy)
+    assumptions = RequestAssumptions("materialize")
+    state = {**assumptions.initial_states[0], "name": TextDomain("asset", only=frozenset(assets))}
+    return is_satisfiable_in_state(state, assumptions, policy)
 
 
 def is_satisfiable_in_state(
-    state: DomainState, premises: RequestAssumptions, policy: Mapping[str, Any]
+    state: DomainState, assumptions: RequestAssumptions, policy: Mapping[str, Any]
 ) -> bool:
     """Whether any request that a state admits satisfies a rule."""
-    walk = _ConditionWalker(premises)
-    left: DomainState | None = state
+    walker = _ConditionWalker(assumptions)
+    narrowed_state: DomainState | None = state
     for scope in iter_scope_entities(policy):
-        left = walk.narrow_by_scope(left, *scope, wanted=True) if left is not None else None
+        narrowed_state = (
+            walker.narrow_by_scope(narrowed_state, *scope, wanted=True)
+            if narrowed_state is not None
+            else None
+        )
     for condition in policy["conditions"]:
-        if left is None:
+        if narrowed_state is None:
             return False
-        left = walk.narrow_by_condition(left, condition["body"], condition["kind"] == "when")
-    return left is not None
+        narrowed_state = walker.narrow_by_condition(
+            narrowed_state, condition["body"], condition["kind"] == "when"
+        )
+    return narrowed_state is not None
 
 
-def find_constant_value(premises: RequestAssumptions, condition: Expression) -> bool | None:
+def find_constant_value(assumptions: RequestAssumptions, condition: Expression) -> bool | None:
     """The value of a condition if it is the same for every request. Else None."""
-    states = premises.initial_states
+    states = assumptions.initial_states
     if all(
-        _ConditionWalker(premises).narrow_by_condition(state, condition, True) is None for state in states
+        _ConditionWalker(assumptions).narrow_by_condition(state, condition, True) is None for state in states
     ):
         return False
     if all(
-        _ConditionWalker(premises).narrow_by_condition(state, condition, False) is None for state in states
+        _ConditionWalker(assumptions).narrow_by_condition(state, condition, False) is None for state in states
     ):
         return True
     return None
 
 
 def is_always_satisfied_in_state(
-    state: DomainState, premises: RequestAssumptions, policy: Mapping[str, Any]
+    state: DomainState, assumptions: RequestAssumptions, policy: Mapping[str, Any]
 ) -> bool:
     """Whether every request that a state admits satisfies a rule. False if the walk cannot prove it."""
-    walk = _ConditionWalker(premises)
+    walker = _ConditionWalker(assumptions)
     return all(
-        walk.narrow_by_scope(state, variable, operator, entity, wanted=False) is None
+        walker.narrow_by_scope(state, variable, operator, entity, wanted=False) is None
         for variable, operator, entity in iter_scope_entities(policy)
     ) and all(
-        walk.narrow_by_condition(state, condition["body"], condition["kind"] != "when") is None
+        walker.narrow_by_condition(state, condition["body"], condition["kind"] != "when") is None
         for condition in policy["conditions"]
     )
 
@@ -197,8 +212,8 @@ class _ConditionWalker:
     """One walk through the conditions of a rule."""
 
     def __init__(self, premises: RequestAssumptions) -> None:
-        self._premises = premises
-        self._steps = STEPS_MAX
+        self._assumptions = premises
+        self._steps_left = STEPS_MAX
 
     def narrow_by_scope(
         self, state: DomainState, variable: str, operator: str, entity: Mapping[str, str], *, wanted: bool
@@ -207,94 +222,98 @@ class _ConditionWalker:
         return self._narrow_by_entities(state, {"Var": variable}, [entity], operator, wanted)
 
     def narrow_by_condition(
-        self, state: DomainState, expression: Expression, wanted: bool
+        self, state: DomainState, expression: Expression, expected: bool
     ) -> DomainState | None:  # noqa: FBT001
         """The state that is left if a condition has the wanted value. None if no request gives it this value."""
-        self._steps -= 1
-        if self._steps < 0:
+        self._steps_left -= 1
+        if self._steps_left < 0:
             return state
-        ((operator, below),) = expression.items()
+        ((operator, arguments),) = expression.items()
         if operator == "Value":
-            return state if below is wanted else None
+            return state if arguments is expected else None
         if operator == "!":
-            return self.narrow_by_condition(state, below["arg"], not wanted)
+            return self.narrow_by_condition(state, arguments["arg"], not expected)
         if operator in ("&&", "||"):
-            terms = [(term, wanted) for term in flatten_operator_chain(operator, expression)]
-            if (operator == "&&") == wanted:
+            terms = [(term, expected) for term in flatten_operator_chain(operator, expression)]
+            if (operator == "&&") == expected:
                 return self._narrow_by_all_terms(state, terms)
             return _merge_branches(state, [self.narrow_by_condition(state, *term) for term in terms])
         if operator == "if-then-else":
-            ways = (
-                self._narrow_by_all_terms(state, [(below["if"], True), (below["then"], wanted)]),
-                self._narrow_by_all_terms(state, [(below["if"], False), (below["else"], wanted)]),
+            branches = (
+                self._narrow_by_all_terms(state, [(arguments["if"], True), (arguments["then"], expected)]),
+                self._narrow_by_all_terms(state, [(arguments["if"], False), (arguments["else"], expected)]),
             )
-            return _merge_branches(state, ways)
-        return self._narrow_by_atom(state, operator, expression, wanted)
+            return _merge_branches(state, branches)
+        return self._narrow_by_atom(state, operator, expression, expected)
 
     def _narrow_by_all_terms(
         self, state: DomainState, terms: Sequence[tuple[Expression, bool]]
     ) -> DomainState | None:
-        left: DomainState | None = state
+        narrowed_state: DomainState | None = state
         # Terms with branches come last: the other terms narrow the state first, which can rule out branches.
-        for term, wanted in sorted(terms, key=lambda t: not t[0].keys().isdisjoint(_BRANCHES)):
-            if left is None:
+        for term, expected in sorted(terms, key=lambda t: not t[0].keys().isdisjoint(_BRANCHING_OPERATORS)):
+            if narrowed_state is None:
                 return None
-            left = self.narrow_by_condition(left, term, wanted)
-        return left
+            narrowed_state = self.narrow_by_condition(narrowed_state, term, expected)
+        return narrowed_state
 
     def _narrow_by_atom(
-        self, state: DomainState, operator: str, expression: Expression, wanted: bool
+        self, state: DomainState, operator: str, expression: Expression, expected: bool
     ) -> DomainState | None:  # noqa: FBT001
-        below = expression[operator]
-        if operator in _TURNED:
+        arguments = expression[operator]
+        if operator in _NORMALIZED_COMPARISONS:
             # Four of the six comparisons are expressed by `==` and `<`.
-            turned, swap, negate = _TURNED[operator]
-            sides = (below["right"], below["left"]) if swap else (below["left"], below["right"])
-            return self._narrow_by_comparison(state, turned, *sides, wanted is not negate)
-        if operator in _SETS:
-            return self._narrow_by_set_operation(state, operator, expression, wanted)
-        if operator == "like" and get_attribute_name(below["left"]) in TEXTS:
+            base_operator, swap, negate = _NORMALIZED_COMPARISONS[operator]
+            sides = (
+                (arguments["right"], arguments["left"]) if swap else (arguments["left"], arguments["right"])
+            )
+            return self._narrow_by_comparison(state, base_operator, *sides, expected is not negate)
+        if operator in _SET_OPERATORS:
+            return self._narrow_by_set_operation(state, operator, expression, expected)
+        if operator == "like" and get_attribute_name(arguments["left"]) in STRING_ATTRIBUTES:
             pattern = parse_like_pattern(expression)
             return _narrow_attribute(
-                state, _get_state_key(below["left"]), lambda d: _narrow_text_by_pattern(d, pattern, wanted)
+                state,
+                _get_state_key(arguments["left"]),
+                lambda d: _narrow_text_by_pattern(d, pattern, expected),
             )
         if operator == "in":
-            entities = _extract_entity_literals(below["right"])
+            entities = _extract_entity_literals(arguments["right"])
             if entities is not None:
-                return self._narrow_by_entities(state, below["left"], entities, "in", wanted)
+                return self._narrow_by_entities(state, arguments["left"], entities, "in", expected)
         if operator == "is":
-            return self._narrow_by_type_test(state, below, wanted)
-        return self._narrow_by_boolean(state, expression, wanted)
+            return self._narrow_by_type_test(state, arguments, expected)
+        return self._narrow_by_boolean(state, expression, expected)
 
     def _narrow_by_boolean(
-        self, state: DomainState, expression: Expression, wanted: bool
+        self, state: DomainState, expression: Expression, expected: bool
     ) -> DomainState | None:  # noqa: FBT001
         """The state that is left if a truth value, or an expression that the walk does not understand, is as wanted.
 
         Such an expression has the same value everywhere in the rule.
         """
         name = get_attribute_name(expression)
-        key = name if name in _TRUTHS else json.dumps(expression, sort_keys=True)
+        key = name if name in _BOOLEAN_ATTRIBUTES else json.dumps(expression, sort_keys=True)
         return _narrow_attribute(
             {key: BoolDomain(), **state},
             key,
-            lambda d: d.narrow_to(wanted) if isinstance(d, BoolDomain) else d,
+            lambda d: d.narrow_to(expected) if isinstance(d, BoolDomain) else d,
         )
 
     def _narrow_by_type_test(
-        self, state: DomainState, below: dict[str, Any], wanted: bool
+        self, state: DomainState, arguments: dict[str, Any], expected: bool
     ) -> DomainState | None:  # noqa: FBT001
         types = {
             "principal": "Subject",
-            "resource": "Asset" if self._premises.action == "materialize" else "Column",
+            "resource": "Asset" if self._assumptions.action == "materialize" else "Column",
         }
-        entity_type = types.get(below["left"].get("Var", ""), below["entity_type"])
-        if entity_type != below["entity_type"]:
-            return None if wanted else state
-        inner = _extract_entity_literals(below["in"]) if "in" in below else None
+        entity_type = types.get(arguments["left"].get("Var", ""), arguments["entity_type"])
+        if entity_type != arguments["entity_type"]:
+            return None if expected else state
+        inner = _extract_entity_literals(arguments["in"]) if "in" in arguments else None
         if inner is not None:
-            return self._narrow_by_entities(state, below["left"], inner, "in", wanted)
-        return state if wanted or "in" in below else None
+            return self._narrow_by_entities(state, arguments["left"], inner, "in", expected)
+        return state if expected or "in" in arguments else None
 
     # Comparisons
 
@@ -304,59 +323,59 @@ class _ConditionWalker:
         operator: str,
         left: Expression,
         right: Expression,
-        wanted: bool,  # noqa: FBT001
+        expected: bool,  # noqa: FBT001
     ) -> DomainState | None:
         one, other = self._compute_integer_range(state, left), self._compute_integer_range(state, right)
         if one is not None and other is not None:
             if operator == "==" and _are_equivalent(left, right):
-                return state if wanted else None
-            return _narrow_by_range_comparison(state, operator, (left, one), (right, other), wanted)
+                return state if expected else None
+            return _narrow_by_range_comparison(state, operator, (left, one), (right, other), expected)
         if operator == "==":
-            return self._narrow_by_equality(state, left, right, wanted)
-        return self._narrow_by_boolean(state, {operator: {"left": left, "right": right}}, wanted)
+            return self._narrow_by_equality(state, left, right, expected)
+        return self._narrow_by_boolean(state, {operator: {"left": left, "right": right}}, expected)
 
     def _narrow_by_equality(
-        self, state: DomainState, left: Expression, right: Expression, wanted: bool
+        self, state: DomainState, left: Expression, right: Expression, expected: bool
     ) -> DomainState | None:  # noqa: FBT001
         if _are_equivalent(left, right):
-            return state if wanted else None
+            return state if expected else None
         if "Value" in left:
             left, right = right, left
         value = right.get("Value")
         if "Value" in left and "Value" in right:
-            return state if (left == right) is wanted else None
+            return state if (left == right) is expected else None
         if isinstance(value, bool):
-            return self.narrow_by_condition(state, left, value is wanted)
-        if isinstance(value, str) and get_attribute_name(left) in TEXTS:
+            return self.narrow_by_condition(state, left, value is expected)
+        if isinstance(value, str) and get_attribute_name(left) in STRING_ATTRIBUTES:
             return _narrow_attribute(
-                state, _get_state_key(left), lambda d: _narrow_text_by_names(d, [value], wanted)
+                state, _get_state_key(left), lambda d: _narrow_text_by_names(d, [value], expected)
             )
         entities = _extract_entity_literals(right)
         if entities is not None and "Set" not in right:
-            return self._narrow_by_entities(state, left, entities, "==", wanted)
+            return self._narrow_by_entities(state, left, entities, "==", expected)
         for one, other in ((left, right), (right, left)):
             texts = _extract_string_literals(other)
-            if get_attribute_name(one) in SETS and texts is not None and wanted:
+            if get_attribute_name(one) in SET_ATTRIBUTES and texts is not None and expected:
                 return _narrow_attribute(
                     state, _get_state_key(one), partial(_narrow_set_to_exact_names, names=texts)
                 )
-        return self._narrow_by_boolean(state, {"==": {"left": left, "right": right}}, wanted)
+        return self._narrow_by_boolean(state, {"==": {"left": left, "right": right}}, expected)
 
     def _compute_integer_range(self, state: DomainState, expression: Expression) -> tuple[int, int] | None:
         """The least and the greatest value of an integer expression. None for other expressions."""
-        ((operator, below),) = expression.items()
+        ((operator, arguments),) = expression.items()
         if operator == "Value":
-            return (below, below) if type(below) is int else None
+            return (arguments, arguments) if type(arguments) is int else None
         if operator == ".":
-            domain = state.get(below["attr"])
+            domain = state.get(arguments["attr"])
             return (domain.minimum, domain.maximum) if isinstance(domain, IntegerDomain) else None
         if operator == "neg":
-            of = self._compute_integer_range(state, below["arg"])
-            return None if of is None else (-of[1], -of[0])
+            operand_range = self._compute_integer_range(state, arguments["arg"])
+            return None if operand_range is None else (-operand_range[1], -operand_range[0])
         if operator not in ("+", "-", "*", "if-then-else"):
             return None
         names = ("then", "else") if operator == "if-then-else" else ("left", "right")
-        one, other = (self._compute_integer_range(state, below[name]) for name in names)
+        one, other = (self._compute_integer_range(state, arguments[name]) for name in names)
         if one is None or other is None:
             return None
         if operator == "if-then-else":
@@ -371,43 +390,43 @@ class _ConditionWalker:
     # Memberships
 
     def _narrow_by_set_operation(
-        self, state: DomainState, operator: str, expression: Expression, wanted: bool
+        self, state: DomainState, operator: str, expression: Expression, expected: bool
     ) -> DomainState | None:  # noqa: FBT001
-        below = expression[operator]
+        arguments = expression[operator]
         if operator == "isEmpty":
-            one = below["arg"]
-            if get_attribute_name(one) in SETS:
+            one = arguments["arg"]
+            if get_attribute_name(one) in SET_ATTRIBUTES:
                 return _narrow_attribute(
                     state,
                     _get_state_key(one),
-                    lambda d: d.constrain_emptiness(wanted) if isinstance(d, SetDomain) else d,
+                    lambda d: d.constrain_emptiness(expected) if isinstance(d, SetDomain) else d,
                 )
-            return self._narrow_by_boolean(state, expression, wanted)
-        left, right = below["left"], below["right"]
-        if operator == "containsAny" and get_attribute_name(right) in SETS:
+            return self._narrow_by_boolean(state, expression, expected)
+        left, right = arguments["left"], arguments["right"]
+        if operator == "containsAny" and get_attribute_name(right) in SET_ATTRIBUTES:
             left, right = right, left
         texts = _extract_string_literals(right)
-        if get_attribute_name(left) in SETS and texts is not None:
+        if get_attribute_name(left) in SET_ATTRIBUTES and texts is not None:
             return _narrow_attribute(
-                state, _get_state_key(left), lambda d: _narrow_set(d, operator, texts, wanted)
+                state, _get_state_key(left), lambda d: _narrow_set(d, operator, texts, expected)
             )
         known = _extract_string_literals(left)
         if known is None:
-            return self._narrow_by_boolean(state, expression, wanted)
+            return self._narrow_by_boolean(state, expression, expected)
         if texts is not None:
-            holds = (any if operator == "containsAny" else all)(text in known for text in texts)
-            return state if holds is wanted else None
-        if operator == "contains" and get_attribute_name(right) in TEXTS:
+            is_true = (any if operator == "containsAny" else all)(text in known for text in texts)
+            return state if is_true is expected else None
+        if operator == "contains" and get_attribute_name(right) in STRING_ATTRIBUTES:
             return _narrow_attribute(
-                state, _get_state_key(right), lambda d: _narrow_text_by_names(d, known, wanted)
+                state, _get_state_key(right), lambda d: _narrow_text_by_names(d, known, expected)
             )
-        if operator == "containsAll" and get_attribute_name(right) in SETS and wanted:
+        if operator == "containsAll" and get_attribute_name(right) in SET_ATTRIBUTES and expected:
             return _narrow_attribute(
                 state,
                 _get_state_key(right),
                 lambda d: d.require_subset_of(known) if isinstance(d, SetDomain) else d,
             )
-        return self._narrow_by_boolean(state, expression, wanted)
+        return self._narrow_by_boolean(state, expression, expected)
 
     def _narrow_by_entities(
         self,
@@ -415,32 +434,34 @@ class _ConditionWalker:
         left: Expression,
         entities: Sequence[Mapping[str, str]],
         operator: str,
-        wanted: bool,  # noqa: FBT001
+        expected: bool,  # noqa: FBT001
     ) -> DomainState | None:
         types = {entity["type"] for entity in entities}
         names = [entity["id"] for entity in entities]
-        whose = "principal" if left == {"Var": "principal"} else "resource"
-        if len(types) == 1 and (left in _OWNERS):
+        variable = "principal" if left == {"Var": "principal"} else "resource"
+        if len(types) == 1 and (left in _ENTITY_EXPRESSIONS):
             (kind,) = types
-            if kind == "Subject" and whose == "principal":
-                return _narrow_attribute(state, "subject", lambda d: _narrow_text_by_names(d, names, wanted))
-            if kind == "Asset" and whose == "resource":
-                return _narrow_attribute(state, "name", lambda d: _narrow_text_by_names(d, names, wanted))
-            key = _CLASSES.get(kind, "")
-            if operator == "in" and key.startswith(whose):
-                return _narrow_attribute(state, key, lambda d: _narrow_set(d, "containsAny", names, wanted))
+            if kind == "Subject" and variable == "principal":
+                return _narrow_attribute(
+                    state, "subject", lambda d: _narrow_text_by_names(d, names, expected)
+                )
+            if kind == "Asset" and variable == "resource":
+                return _narrow_attribute(state, "name", lambda d: _narrow_text_by_names(d, names, expected))
+            key = _MEMBERSHIP_KEYS.get(kind, "")
+            if operator == "in" and key.startswith(variable):
+                return _narrow_attribute(state, key, lambda d: _narrow_set(d, "containsAny", names, expected))
         expression: Expression = {operator: [left, list(entities)]}
-        return self._narrow_by_boolean(state, expression, wanted)
+        return self._narrow_by_boolean(state, expression, expected)
 
 
-_BRANCHES: Final = frozenset({"||", "&&", "if-then-else", "!"})
-_SETS: Final = frozenset({"contains", "containsAll", "containsAny", "isEmpty"})
-_OWNERS: Final[tuple[Expression, ...]] = (
+_BRANCHING_OPERATORS: Final = frozenset({"||", "&&", "if-then-else", "!"})
+_SET_OPERATORS: Final = frozenset({"contains", "containsAll", "containsAny", "isEmpty"})
+_ENTITY_EXPRESSIONS: Final[tuple[Expression, ...]] = (
     {"Var": "principal"},
     {"Var": "resource"},
     {".": {"left": {"Var": "resource"}, "attr": "asset"}},
 )
-_TURNED: Final[Mapping[str, tuple[str, bool, bool]]] = {
+_NORMALIZED_COMPARISONS: Final[Mapping[str, tuple[str, bool, bool]]] = {
     "==": ("==", False, False),
     "!=": ("==", False, True),
     "<": ("<", False, False),
@@ -456,11 +477,11 @@ def parse_like_pattern(expression: Expression) -> Glob:
     return tuple(None if isinstance(part, str) else part["Literal"] for part in pattern)
 
 
-def _merge_branches(state: DomainState, ways: Iterable[DomainState | None]) -> DomainState | None:
-    open_ways = [way for way in ways if way is not None]
-    if not open_ways:
+def _merge_branches(state: DomainState, branches: Iterable[DomainState | None]) -> DomainState | None:
+    feasible_branches = [branch for branch in branches if branch is not None]
+    if not feasible_branches:
         return None
-    return open_ways[0] if len(open_ways) == 1 else state
+    return feasible_branches[0] if len(feasible_branches) == 1 else state
 
 
 def _get_state_key(expression: Expression) -> str:
@@ -474,35 +495,35 @@ def _are_equivalent(left: Expression, right: Expression) -> bool:
 
 
 def _narrow_attribute(state: DomainState, key: str, narrow: _Narrow) -> DomainState | None:
-    left = narrow(state[key])
-    return None if left is None else {**state, key: left}
+    narrowed_domain = narrow(state[key])
+    return None if narrowed_domain is None else {**state, key: narrowed_domain}
 
 
-def _narrow_text_by_names(domain: Domain, names: Sequence[str], wanted: bool) -> Domain | None:  # noqa: FBT001
+def _narrow_text_by_names(domain: Domain, names: Sequence[str], expected: bool) -> Domain | None:  # noqa: FBT001
     if not isinstance(domain, TextDomain):
         return domain
-    return domain.narrow_to(names) if wanted else domain.exclude_values(names)
+    return domain.narrow_to(names) if expected else domain.exclude_values(names)
 
 
-def _narrow_text_by_pattern(domain: Domain, pattern: Glob, wanted: bool) -> Domain | None:  # noqa: FBT001
+def _narrow_text_by_pattern(domain: Domain, pattern: Glob, expected: bool) -> Domain | None:  # noqa: FBT001
     if not isinstance(domain, TextDomain):
         return domain
-    return domain.require_match(pattern) if wanted else domain.exclude_matches(pattern)
+    return domain.require_match(pattern) if expected else domain.exclude_matches(pattern)
 
 
 def _narrow_set_to_exact_names(domain: Domain, names: Sequence[str]) -> Domain | None:
     if not isinstance(domain, SetDomain):
         return domain
-    left = domain.require_subset_of(names)
-    return None if left is None else left.require_all(names)
+    narrowed_domain = domain.require_subset_of(names)
+    return None if narrowed_domain is None else narrowed_domain.require_all(names)
 
 
-def _narrow_set(domain: Domain, operator: str, names: Sequence[str], wanted: bool) -> Domain | None:  # noqa: FBT001
+def _narrow_set(domain: Domain, operator: str, names: Sequence[str], expected: bool) -> Domain | None:  # noqa: FBT001
     if not isinstance(domain, SetDomain):
         return domain
     if operator == "containsAny":
-        return domain.require_any(names) if wanted else domain.exclude_values(names)
-    if wanted:
+        return domain.require_any(names) if expected else domain.exclude_values(names)
+    if expected:
         return domain.require_all(names)
     if len(set(names)) == 1:
         return domain.exclude_values(names)
@@ -514,38 +535,38 @@ def _narrow_by_range_comparison(
     operator: str,
     left: tuple[Expression, tuple[int, int]],
     right: tuple[Expression, tuple[int, int]],
-    wanted: bool,  # noqa: FBT001
+    expected: bool,  # noqa: FBT001
 ) -> DomainState | None:
     (one_least, one_most), (other_least, other_most) = left[1], right[1]
     if operator == "==":
         apart = one_most < other_least or other_most < one_least
         same = one_least == one_most == other_least == other_most
-        if (apart and wanted) or (same and not wanted):
+        if (apart and expected) or (same and not expected):
             return None
-    elif (one_least >= other_most) if wanted else (one_most < other_least):
+    elif (one_least >= other_most) if expected else (one_most < other_least):
         return None
-    left_of: DomainState | None = state
+    narrowed_state: DomainState | None = state
     (one, one_range), (other, other_range) = left, right
     for attr, value, is_left in ((one, other_range, True), (other, one_range, False)):
-        if left_of is not None and _get_state_key(attr) and value[0] == value[1]:
+        if narrowed_state is not None and _get_state_key(attr) and value[0] == value[1]:
             bounded = partial(
-                _narrow_integer_domain, operator=operator, value=value[0], is_left=is_left, wanted=wanted
+                _narrow_integer_domain, operator=operator, value=value[0], is_left=is_left, expected=expected
             )
-            left_of = _narrow_attribute(left_of, _get_state_key(attr), bounded)
-    return left_of
+            narrowed_state = _narrow_attribute(narrowed_state, _get_state_key(attr), bounded)
+    return narrowed_state
 
 
 def _narrow_integer_domain(
-    domain: Domain, operator: str, value: int, is_left: bool, wanted: bool
+    domain: Domain, operator: str, value: int, is_left: bool, expected: bool
 ) -> Domain | None:  # noqa: FBT001
-    """The values of an integer that are left by its comparison with a number. `is_left`: the integer is on the left."""
+    """The values of an integer that are left by its comparison with a number. `is_lock_abandoned`: the integer is on the left."""
     if not isinstance(domain, IntegerDomain):
         return domain
     if operator == "==":
-        return domain.narrow_to_range(value, value) if wanted else domain.exclude_value(value)
+        return domain.narrow_to_range(value, value) if expected else domain.exclude_value(value)
     if is_left:
-        return domain.narrow_to_range(most=value - 1) if wanted else domain.narrow_to_range(least=value)
-    return domain.narrow_to_range(least=value + 1) if wanted else domain.narrow_to_range(most=value)
+        return domain.narrow_to_range(most=value - 1) if expected else domain.narrow_to_range(least=value)
+    return domain.narrow_to_range(least=value + 1) if expected else domain.narrow_to_range(most=value)
 
 
 def _extract_string_literals(expression: Expression) -> list[str] | None:

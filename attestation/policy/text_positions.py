@@ -14,30 +14,30 @@ from comity.attestation.policy.rules import ParsedRule
 
 Expression: TypeAlias = dict[str, Any]
 
-_ORDER: Final = ("left", "arg", "if", "then", "else", "right", "in")
+_OPERAND_ORDER: Final = ("left", "arg", "if", "then", "else", "right", "in")
 
 
 def get_operands(expression: Expression) -> tuple[Expression, ...]:
     """The expressions directly below one, in the order in which they are written."""
-    ((operator, below),) = expression.items()
+    ((operator, arguments),) = expression.items()
     if operator == "Set":
-        return tuple(below)
+        return tuple(arguments)
     if operator in ("Value", "Var"):
         return ()
-    return tuple(below[name] for name in _ORDER if name in below)
+    return tuple(arguments[name] for name in _OPERAND_ORDER if name in arguments)
 
 
 def iter_subexpressions(expression: Expression) -> Iterator[Expression]:
     """An expression and all below it, in the order in which they are written. An attribute follows its owner."""
-    waiting: list[tuple[Expression, bool]] = [(expression, False)]
+    stack: list[tuple[Expression, bool]] = [(expression, False)]
     # In a loop: a chain of operators is nested as deep as it is long.
-    while waiting:
-        part, met = waiting.pop()
-        if met or not (below := get_operands(part)):
+    while stack:
+        part, visited = stack.pop()
+        if visited or not (arguments := get_operands(part)):
             yield part
             continue
-        waiting.append((part, True))
-        waiting.extend((operand, False) for operand in reversed(below))
+        stack.append((part, True))
+        stack.extend((operand, False) for operand in reversed(arguments))
 
 
 class ExpressionTokens:
@@ -48,7 +48,7 @@ class ExpressionTokens:
         scope, conditions = _split_scope_and_condition_tokens(written.statement)
         self._scope = [token for token in scope if token.text.startswith('"')]
         bodies = [condition["body"] for condition in written.policy["conditions"]]
-        written_parts = [
+        parts_with_tokens = [
             part for body in bodies for part in iter_subexpressions(body) if _has_own_token(part)
         ]
         padded = ["", *(token.text for token in conditions), ""]
@@ -56,19 +56,23 @@ class ExpressionTokens:
             token for i, token in enumerate(conditions) if _is_literal_or_attribute_token(*padded[i : i + 3])
         ]
         # If tokens and parts do not match in number, every place is that of the rule: a wrong place would be worse.
-        same = len(leaves) == len(written_parts)
-        self._by_part: Mapping[int, Token] = (
-            {id(part): token for part, token in zip(written_parts, leaves, strict=True)} if same else {}
+        counts_match = len(leaves) == len(parts_with_tokens)
+        self._tokens_by_expression_id: Mapping[int, Token] = (
+            {id(part): token for part, token in zip(parts_with_tokens, leaves, strict=True)}
+            if counts_match
+            else {}
         )
 
     def find_token(self, expression: Expression) -> Token:
         """The token of an expression. Else that of its first number or text, of its first attribute, or of the rule."""
-        if id(expression) in self._by_part:
-            return self._by_part[id(expression)]
-        placed = [part for part in iter_subexpressions(expression) if id(part) in self._by_part]
-        literal = next((part for part in placed if "." not in part), None)
-        chosen = literal or next(iter(placed), None)
-        return self.effect if chosen is None else self._by_part[id(chosen)]
+        if id(expression) in self._tokens_by_expression_id:
+            return self._tokens_by_expression_id[id(expression)]
+        located_parts = [
+            part for part in iter_subexpressions(expression) if id(part) in self._tokens_by_expression_id
+        ]
+        literal = next((part for part in located_parts if "." not in part), None)
+        chosen = literal or next(iter(located_parts), None)
+        return self.effect if chosen is None else self._tokens_by_expression_id[id(chosen)]
 
     def find_scope_token(self, name: str) -> Token:
         """The token with which the scope names an entity."""
@@ -94,8 +98,8 @@ def _has_own_token(part: Expression) -> bool:
 
 
 def _is_literal_or_attribute_token(before: str, token: str, after: str) -> bool:
-    named = before == "." and after != "("
-    return token.startswith('"') or token.isdigit() or named
+    is_attribute = before == "." and after != "("
+    return token.startswith('"') or token.isdigit() or is_attribute
 
 
 def flatten_operator_chain(operator: str, expression: Expression) -> list[Expression]:

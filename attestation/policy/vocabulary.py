@@ -16,7 +16,7 @@ import msgspec
 from comity.attestation.policy.cedar_errors import suggest_name
 from comity.attestation.policy.engine import expand_class_ancestors
 from comity.protocol.bodies.governance import AssetRule, Epoch, Policy, Taxonomy
-from comity.protocol.limits import CHAIN_MAX, COLUMNS_MAX, ITEMS_MAX, NAME_BYTES_MAX
+from comity.protocol.limits import CHAIN_MAX, COLUMNS_MAX, INTENT_PARTITIONS_MAX, NAME_BYTES_MAX
 from comity.protocol.serialization.identifiers import (
     AssetId,
     ClassName,
@@ -46,18 +46,18 @@ Glob: TypeAlias = tuple[str | None, ...]
 """Characters, and None for any number of any characters."""
 
 PPM: Final = 1_000_000
-INTEGERS: Final[Mapping[str, tuple[int, int]]] = {
+INTEGER_ATTRIBUTES: Final[Mapping[str, tuple[int, int]]] = {
     "columns": (0, COLUMNS_MAX),
     "depth": (0, CHAIN_MAX),
     "input_tier_min": (0, 3),
     "input_weight_min": (0, PPM),
-    "items": (1, ITEMS_MAX),
+    "items": (1, INTENT_PARTITIONS_MAX),
     "tier": (0, 3),
     "weight": (0, PPM),
 }
 """Least and greatest value of each integer of the vocabulary."""
 
-TEXTS: Final[Mapping[str, NameKind]] = {
+STRING_ATTRIBUTES: Final[Mapping[str, NameKind]] = {
     "column_class": "column class",
     "kind": "kind",
     "member": "organization",
@@ -66,7 +66,7 @@ TEXTS: Final[Mapping[str, NameKind]] = {
     "realm": "realm",
     "writer": "organization",
 }
-SETS: Final[Mapping[str, NameKind]] = {
+SET_ATTRIBUTES: Final[Mapping[str, NameKind]] = {
     "approvals": "authority class",
     "code_authors": "subject",
     "code_reviewer_members": "organization",
@@ -78,22 +78,22 @@ SETS: Final[Mapping[str, NameKind]] = {
     "input_owners": "organization",
     "input_purposes": "purpose",
 }
-REVIEW_FACTS: Final = frozenset({"code_reviewer_members", "code_reviewers", "code_reviews"})
+REVIEW_ATTRIBUTES: Final = frozenset({"code_reviewer_members", "code_reviewers", "code_reviews"})
 """The attributes of the context that a review changes."""
-ENTITIES: Final[Mapping[str, NameKind]] = {
+ENTITY_KINDS: Final[Mapping[str, NameKind]] = {
     "Asset": "asset",
     "AuthorityClass": "authority class",
     "DataClass": "data class",
     "Subject": "subject",
 }
-KIND_OF: Final[Mapping[str, NameKind]] = {**TEXTS, **SETS}
+ATTRIBUTE_KINDS: Final[Mapping[str, NameKind]] = {**STRING_ATTRIBUTES, **SET_ATTRIBUTES}
 CHOICES: Final[Mapping[str, tuple[str, ...]]] = {
     "kind": ("person", "agent", "automation"),
     "realm": ("production", "preview/name"),
 }
 """The possible texts of attributes that have only a few."""
 
-_FORMS: Final[Mapping[NameKind, Any]] = {
+_NAME_TYPES: Final[Mapping[NameKind, Any]] = {
     "asset": AssetId,
     "authority class": ClassName,
     "check": Annotated[
@@ -120,14 +120,14 @@ _CHARACTERS: Final[Mapping[NameKind, frozenset[str]]] = {
     "realm": _LOWER | frozenset("._-/"),
     "subject": _LOWER | frozenset("._-/:"),
 }
-_SHAPES: Final[Mapping[NameKind, tuple[str, ...]]] = {
+_NAME_PATTERNS: Final[Mapping[NameKind, tuple[str, ...]]] = {
     "asset": ("*/*",),
     "check": ("*:*",),
     "kind": ("person", "agent", "automation"),
     "realm": ("production", "preview/*"),
     "subject": ("spiffe://*/*",),
 }
-_WANTED: Final[Mapping[NameKind, str]] = {
+_FORMAT_HINTS: Final[Mapping[NameKind, str]] = {
     "asset": (
         "use the full asset ID, which is the member's domain followed by the path, such as"
         " clinic.example/released"
@@ -143,7 +143,7 @@ def is_valid_name(kind: NameKind, text: str) -> bool:
     if text == "" and kind == "column class":
         return True
     try:
-        msgspec.convert(text, _FORMS[kind], strict=True)
+        msgspec.convert(text, _NAME_TYPES[kind], strict=True)
     except msgspec.ValidationError:
         return False
     return True
@@ -157,7 +157,7 @@ def parse_glob(pattern: str) -> Glob:
 @lru_cache(maxsize=16_384)
 def _split_on_wildcards(pattern: Glob) -> tuple[str, ...]:
     """The texts before, between and after the stars. Empty if no name is that long."""
-    stars = [-1, *(place for place, sign in enumerate(pattern) if sign is None), len(pattern)]
+    stars = [-1, *(index for index, character in enumerate(pattern) if character is None), len(pattern)]
     texts = tuple("".join(map(str, pattern[star + 1 : end])) for star, end in pairwise(stars))
     return texts if sum(map(len, texts)) <= NAME_BYTES_MAX else ()
 
@@ -171,17 +171,17 @@ def globs_overlap(one: Glob, other: Glob) -> bool:
         return ends_alike and (fewer[0].startswith(more[0]) or more[0].startswith(fewer[0]))
     if not fewer or len(more) == 1:
         return bool(fewer) and fewer == more
-    text, place = fewer[0], len(more[0])
+    text, index = fewer[0], len(more[0])
     for middle in more[1:-1]:
-        if (start := text.find(middle, place)) < 0:
+        if (start := text.find(middle, index)) < 0:
             return False
-        place = start + len(middle)
-    return text.startswith(more[0]) and text.endswith(more[-1], place)
+        index = start + len(middle)
+    return text.startswith(more[0]) and text.endswith(more[-1], index)
 
 
 def get_name_patterns(kind: NameKind) -> tuple[Glob, ...] | None:
     """Patterns of which every name of that kind matches one. None if the kind has no such patterns."""
-    known = _SHAPES.get(kind)
+    known = _NAME_PATTERNS.get(kind)
     return None if known is None else tuple(parse_glob(shape) for shape in known)
 
 
@@ -288,11 +288,11 @@ class PolicyNames:
 
     def suggest_name(self, kind: NameKind, text: str) -> str:
         """The name that was probably meant, as a question. Else the form of a name of that kind, which may be empty."""
-        meant = self._suggest_asset(text) if kind == "asset" else ""
-        if kind == "subject" and (near := suggest_name(get_member_id(text), self.members or ())):
-            meant = text.replace(get_member_id(text), near[:-1], 1) + "?"
-        if kind in _WANTED:
-            return meant or ("" if is_valid_name(kind, text) else _WANTED[kind])
+        suggestion = self._suggest_asset(text) if kind == "asset" else ""
+        if kind == "subject" and (closest := suggest_name(get_member_id(text), self.members or ())):
+            suggestion = text.replace(get_member_id(text), closest[:-1], 1) + "?"
+        if kind in _FORMAT_HINTS:
+            return suggestion or ("" if is_valid_name(kind, text) else _FORMAT_HINTS[kind])
         choice = CHOICES.get(kind, ())
         return suggest_name(text, (self.get_known_names(kind) or frozenset(choice)) - {""}) or " | ".join(
             choice
@@ -301,9 +301,9 @@ class PolicyNames:
     def _suggest_asset(self, text: str) -> str:
         """The nearest asset by its whole id. Else, for a path without its writer, the nearest by path."""
         candidates = list(self._iter_candidate_assets(text))
-        near = suggest_name(text, candidates)
-        if near or is_valid_name("asset", text):
-            return near
+        closest = suggest_name(text, candidates)
+        if closest or is_valid_name("asset", text):
+            return closest
         by_path = {AssetName.from_id(candidate).path: candidate for candidate in reversed(candidates)}
         path = suggest_name(split_asset_name(text)[-1], by_path)
         return f"{by_path[path[:-1]]}?" if path else ""

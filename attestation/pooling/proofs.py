@@ -22,8 +22,8 @@ from comity.protocol.pooling.aggregates import SiteResponse
 from comity.protocol.pooling.files import AggregatesFile, PooledProof
 from comity.protocol.pooling.merging import PooledResult, pool_responses
 from comity.protocol.pooling.records import (
-    ANSWERS,
     POOLED,
+    SITE_RESPONSES,
     Offer,
     PooledQuery,
     build_query_asset_id,
@@ -52,9 +52,9 @@ class PooledReport:
     omitted_sites: tuple[str, ...] = ()
 
 
-def _require(holds: object, otherwise: str) -> None:
-    if not holds:
-        raise VerificationError("pooling_wrong", otherwise)
+def _require(condition: object, message: str) -> None:
+    if not condition:
+        raise VerificationError("pooling_wrong", message)
 
 
 class _ProofRecords:
@@ -67,17 +67,20 @@ class _ProofRecords:
         _require(len(questions) == 1, "a proof must contain exactly one pooled query")
         self.question = questions[0]
 
-    def get(self, record_id: bytes | None, form: type[B]) -> DecodedRecord[B]:
-        record = try_decode_record(self._by_id.get(record_id or b""), form)
+    def get(self, record_id: bytes | None, body_type: type[B]) -> DecodedRecord[B]:
+        record = try_decode_record(self._by_id.get(record_id or b""), body_type)
         if record is None:
             raise VerificationError(
-                "pooling_wrong", f"the proof is missing a required {form.__name__.lower()} record"
+                "pooling_wrong", f"the proof is missing a required {body_type.__name__.lower()} record"
             )
         return record
 
-    def list_targets(self, form: type[B]) -> list[DecodedRecord[B]]:
+    def list_targets(self, body_type: type[B]) -> list[DecodedRecord[B]]:
         return list(
-            filter(None, (try_decode_record(self._by_id.get(target), form) for target in self.bundle.targets))
+            filter(
+                None,
+                (try_decode_record(self._by_id.get(target), body_type) for target in self.bundle.targets),
+            )
         )
 
     def find_version(self, member: str, kind: str) -> tuple[DecodedRecord[MaterializationRecord], Intent]:
@@ -98,7 +101,7 @@ class _ProofRecords:
 
     def find_site_offer(self, site: str) -> DecodedRecord[Offer]:
         """The offer under which a site has answered."""
-        return self.get(parse_offer_id(self.find_version(site, ANSWERS)[1].code.revision), Offer)
+        return self.get(parse_offer_id(self.find_version(site, SITE_RESPONSES)[1].code.revision), Offer)
 
     def find_permitted_inputs(self, version: MaterializationRecord) -> frozenset[bytes]:
         """Return the inputs that a quorum signed for a version. Its writer can list fewer in the version itself."""
@@ -112,9 +115,9 @@ class _ProofRecords:
         epoch = self.get(self.get(version.permit, Permit).body.epoch, Epoch).body
         in_force = (record for record in self.bundle.records if record.header.body.digest in epoch.policies)
         tables = (terms for record in in_force for terms in self.get(record.id, Policy).body.tables)
-        named = [terms for terms in tables if compute_terms_digest(terms) == self.question.body.terms]
-        _require(named, f"the query's table definition was not active when {version.asset} was permitted")
-        return named[0]
+        matching = [terms for terms in tables if compute_terms_digest(terms) == self.question.body.terms]
+        _require(matching, f"the query's table definition was not active when {version.asset} was permitted")
+        return matching[0]
 
 
 def verify_pooled_proof(proof: PooledProof, roots: Roots, engines: Mapping[bytes, Edition]) -> PooledReport:
@@ -144,7 +147,7 @@ def verify_pooled_proof(proof: PooledProof, roots: Roots, engines: Mapping[bytes
     _require(
         proof.answers.keys().isdisjoint(proof.missing), "a site is listed as missing but also has a response"
     )
-    inputs = {records.find_version(site, ANSWERS)[0].id for site in proof.answers}
+    inputs = {records.find_version(site, SITE_RESPONSES)[0].id for site in proof.answers}
     _require(
         inputs == set(version.body.inputs), "the pooled result was derived from different site responses"
     )
@@ -158,24 +161,24 @@ def verify_pooled_proof(proof: PooledProof, roots: Roots, engines: Mapping[bytes
         inputs == set(records.find_permitted_inputs(version.body)),
         "the site responses in the proof differ from those covered by the result's permit",
     )
-    answers = {site: _verify_site_response(records, site, file) for site, file in proof.answers.items()}
-    pooled = pool_responses(terms, answers, proof.missing)
-    figures = AggregatesFile(msgspec.json.encode(pooled), proof.salt)
-    recorded = version.body.content.digest
+    responses = {site: _verify_site_response(records, site, file) for site, file in proof.answers.items()}
+    pooled = pool_responses(terms, responses, proof.missing)
+    result_file = AggregatesFile(msgspec.json.encode(pooled), proof.salt)
+    recorded_digest = version.body.content.digest
     _require(
-        figures.digest == recorded,
+        result_file.digest == recorded_digest,
         "the site responses do not reproduce the aggregates that the requester recorded",
     )
     if omitted:
         # An honest proof from 0.5 or earlier can omit sites, but so can a rewritten one. Neither is reported as exact.
-        pooled = pool_responses(terms, answers, (*proof.missing, *omitted))
-    cuts = {site: records.find_site_offer(site).body.cut for site in answers}
+        pooled = pool_responses(terms, responses, (*proof.missing, *omitted))
+    cuts = {site: records.find_site_offer(site).body.cut for site in responses}
     return PooledReport(report, question, terms, version.id, pooled, cuts, omitted)
 
 
 def _verify_site_response(records: _ProofRecords, site: str, file: AggregatesFile) -> SiteResponse:
     question = records.question
-    version, offer = records.find_version(site, ANSWERS)[0], records.find_site_offer(site)
+    version, offer = records.find_version(site, SITE_RESPONSES)[0], records.find_site_offer(site)
     _require(
         (offer.member, offer.body.terms) == (site, question.body.terms), f"{site} has not offered the table"
     )
@@ -188,9 +191,10 @@ def _verify_site_response(records: _ProofRecords, site: str, file: AggregatesFil
         file.digest == version.body.content.digest,
         f"the response from {site} differs from the one that the site signed",
     )
-    answer = decode_site_response(file.content)
-    least = max(records.find_terms_in_force(version.body).least_group, offer.body.least_group)
+    response = decode_site_response(file.content)
+    min_group_size = max(records.find_terms_in_force(version.body).least_group, offer.body.least_group)
     _require(
-        answer.least_group >= least, f"the response from {site} uses a smaller minimum group size than agreed"
+        response.least_group >= min_group_size,
+        f"the response from {site} uses a smaller minimum group size than agreed",
     )
-    return answer
+    return response

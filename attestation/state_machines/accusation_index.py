@@ -24,32 +24,32 @@ class AccusationIndex:
 
     def __init__(self) -> None:
         self._double_votes: dict[bytes, list[VerifiedRecord[Vote]]] = {}
-        self._discounted: dict[bytes, frozenset[str]] = {}
-        self._written: Counter[tuple[str, str, str]] = Counter()
+        self._double_voters: dict[bytes, frozenset[str]] = {}
+        self._proof_counts: Counter[tuple[str, str, str]] = Counter()
         self._proof_ids: dict[str, set[bytes]] = {}
 
     def add(self, proof: VerifiedRecord[MisbehaviorProof], directory: KeyDirectory) -> None:
-        shown = decode_proof_records(proof.body)
-        if not shown:
+        conflicting_records = decode_proof_records(proof.body)
+        if not conflicting_records:
             return
-        member = shown[0].header.member
-        self._written[proof.member, member, proof.body.rule] += 1
+        member = conflicting_records[0].header.member
+        self._proof_counts[proof.member, member, proof.body.rule] += 1
         self._proof_ids.setdefault(member, set()).add(proof.id)
         if proof.body.rule == "two_votes":
-            for vote in (verify_record(record, directory).as_type(Vote) for record in shown):
+            for vote in (verify_record(record, directory).as_type(Vote) for record in conflicting_records):
                 self._double_votes.setdefault(vote.body.epoch, []).append(vote)
-            self._discounted.clear()
+            self._double_voters.clear()
 
     def find_double_voters(self, epoch: EpochState) -> frozenset[str]:
         """The members that cast two votes in one round, one of which would count under an epoch."""
-        if epoch.id not in self._discounted:
+        if epoch.id not in self._double_voters:
             votes = self._double_votes.get(epoch.id, ())
-            self._discounted[epoch.id] = frozenset(v.member for v in votes if is_cast_under(v, epoch))
-        return self._discounted[epoch.id]
+            self._double_voters[epoch.id] = frozenset(v.member for v in votes if is_cast_under(v, epoch))
+        return self._double_voters[epoch.id]
 
-    def count_proofs(self, by: str, against: str, rule: str) -> int:
+    def count_proofs(self, accuser: str, accused: str, rule: str) -> int:
         """How many proofs of a rule one member has written against another."""
-        return self._written[by, against, rule]
+        return self._proof_counts[accuser, accused, rule]
 
     def get_proof_ids_by_member(self) -> Mapping[str, frozenset[bytes]]:
         """The ids of the proofs, by the member that they are against."""

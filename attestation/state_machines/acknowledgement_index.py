@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Final, TypeAlias
 
 from comity.protocol.bodies.governance import Acknowledgement
-from comity.protocol.decision_inputs.governance_index import TAKING_BACK
+from comity.protocol.decision_inputs.governance_index import REVOKING_KINDS
 from comity.protocol.serialization.verified import AnyRecord
 
 WAITING_PER_MEMBER_MAX: Final = 1_024
@@ -27,11 +27,11 @@ class AcknowledgmentIndex:
 
     def __init__(self) -> None:
         # A member may acknowledge any subject, so a subject must take little memory here.
-        self._signers_of: dict[bytes, tuple[_Signer, ...]] = {}
+        self._signers_by_subject: dict[bytes, tuple[_Signer, ...]] = {}
         self._signers: dict[_Signer, _Signer] = {}
-        self._new: dict[bytes, None] = {}
+        self._pending: dict[bytes, None] = {}
         self._waiting: dict[bytes, dict[bytes, str]] = {}
-        self._waiting_of: dict[str, dict[tuple[bytes, bytes], None]] = {}
+        self._waiting_by_member: dict[str, dict[tuple[bytes, bytes], None]] = {}
 
     def add(self, record: AnyRecord) -> None:
         """Index a held record. Revocations that waited for it become new again."""
@@ -39,45 +39,45 @@ class AcknowledgmentIndex:
             signer = (record.member, record.header.key)
             signer = self._signers.setdefault(signer, signer)
             for subject in record.header.subject:
-                signers = self._signers_of.get(subject, ())
+                signers = self._signers_by_subject.get(subject, ())
                 if signer not in signers:
-                    self._signers_of[subject] = (*signers, signer)
-        elif record.header.kind in TAKING_BACK:
-            self._new[record.id] = None
+                    self._signers_by_subject[subject] = (*signers, signer)
+        elif record.header.kind in REVOKING_KINDS:
+            self._pending[record.id] = None
         for waiting, member in self._waiting.pop(record.id, {}).items():
-            del self._waiting_of[member][record.id, waiting]
-            self._new[waiting] = None
+            del self._waiting_by_member[member][record.id, waiting]
+            self._pending[waiting] = None
 
     def get_acknowledging_keys(self, adverse: bytes, member: str) -> frozenset[bytes]:
         """The keys with which a member acknowledged an adverse record."""
-        return frozenset(key for name, key in self._signers_of.get(adverse, ()) if name == member)
+        return frozenset(key for name, key in self._signers_by_subject.get(adverse, ()) if name == member)
 
     @property
     def has_pending(self) -> bool:
-        """Whether `take_new` would return records."""
-        return bool(self._new)
+        """Whether `drain_pending` would return records."""
+        return bool(self._pending)
 
     def add_pending(self, adverse: bytes) -> None:
-        """Let `take_new` return a stored record that may still wait for its subject."""
-        self._new[adverse] = None
+        """Let `drain_pending` return a stored record that may still wait for its subject."""
+        self._pending[adverse] = None
 
     def discard_pending(self, records: Iterable[AnyRecord]) -> None:
-        """Leave records out of `take_new`: an earlier process has acknowledged them, or had no reason to."""
+        """Leave records out of `drain_pending`: an earlier process has acknowledged them, or had no reason to."""
         for record in records:
-            self._new.pop(record.id, None)
+            self._pending.pop(record.id, None)
 
     def drain_pending(self) -> tuple[bytes, ...]:
         """Ids of revocations and suspensions that arrived since the last call, or whose subject arrived since then."""
-        new, self._new = tuple(self._new), {}
+        new, self._pending = tuple(self._pending), {}
         return new
 
     def defer_until_subject_arrives(self, subject: bytes, adverse: AnyRecord) -> None:
-        """Let `take_new` return an adverse record again when its subject is held.
+        """Let `drain_pending` return an adverse record again when its subject is held.
 
         If a member has too many records waiting, its own oldest one is forgotten. Other members lose nothing.
         """
         self._waiting.setdefault(subject, {})[adverse.id] = adverse.member
-        queue = self._waiting_of.setdefault(adverse.member, {})
+        queue = self._waiting_by_member.setdefault(adverse.member, {})
         queue[subject, adverse.id] = None
         if len(queue) > WAITING_PER_MEMBER_MAX:
             oldest, forgotten = next(iter(queue))

@@ -42,33 +42,36 @@ class AcknowledgmentStatus:
 
 
 def acknowledge_revocations(
-    holdings: RecordSet, author: SigningIdentity, now: int
+    record_set: RecordSet, identity: SigningIdentity, now: int
 ) -> tuple[SignedRecord, ...]:
     """Acknowledge, with this node's key, the new revocations and suspensions of records that are held.
 
     New are those that arrived since the last call, or whose subject did. Call it when they are on disk.
     Only a record whose author may take its subject back is acknowledged, even if it is a suspension that has ended.
     """
-    owed: list[bytes] = []
-    for adverse_id in holdings.acknowledged.drain_pending():
-        if author.signer.key_id in _get_acknowledging_keys(holdings, adverse_id, author.member):
+    to_acknowledge: list[bytes] = []
+    for adverse_id in record_set.acknowledgments.drain_pending():
+        if identity.signer.key_id in _get_acknowledging_keys(record_set, adverse_id, identity.member):
             continue
-        record = holdings.peek(adverse_id)
-        if record is not None and _revokes_known_record(holdings, record):
-            owed.append(adverse_id)
+        record = record_set.peek(adverse_id)
+        if record is not None and _revokes_known_record(record_set, record):
+            to_acknowledge.append(adverse_id)
     body = Acknowledgement(salt=NO_SALT)
-    batches = (sorted(owed[start : start + SUBJECTS_MAX]) for start in range(0, len(owed), SUBJECTS_MAX))
+    batches = (
+        sorted(to_acknowledge[start : start + SUBJECTS_MAX])
+        for start in range(0, len(to_acknowledge), SUBJECTS_MAX)
+    )
     return tuple(
-        author.create_record("acknowledgement", body, now, subject=tuple(batch)) for batch in batches
+        identity.create_record("acknowledgement", body, now, subject=tuple(batch)) for batch in batches
     )
 
 
-def _get_acknowledging_keys(holdings: RecordSet, adverse: bytes, member: str) -> frozenset[bytes]:
-    holdings.state.load_records_about((adverse,))
-    return holdings.acknowledged.get_acknowledging_keys(adverse, member)
+def _get_acknowledging_keys(record_set: RecordSet, adverse: bytes, member: str) -> frozenset[bytes]:
+    record_set.state.load_records_about((adverse,))
+    return record_set.acknowledgments.get_acknowledging_keys(adverse, member)
 
 
-def _revokes_known_record(holdings: RecordSet, record: AnyRecord) -> bool:
+def _revokes_known_record(record_set: RecordSet, record: AnyRecord) -> bool:
     """Whether a record takes back one of its subjects that is held. If a subject is not held, the record waits for it.
 
     A record has no effect if votes skip it because there are too many about its subject.
@@ -76,29 +79,29 @@ def _revokes_known_record(holdings: RecordSet, record: AnyRecord) -> bool:
     offer), or a key above that signer. A suspension counts also after its end.
     """
     for subject in record.header.subject:
-        target = holdings.get(subject)
+        target = record_set.get(subject)
         if target is None:
-            holdings.acknowledged.defer_until_subject_arrives(subject, record)
+            record_set.acknowledgments.defer_until_subject_arrives(subject, record)
             continue
-        links = collect_author_credentials([target], holdings.get)
-        looked_at = (adverse.id for adverse in holdings.list_adverse_records((subject,)))
-        if is_effective_revocation(record, target, links, None) and record.id in looked_at:
+        links = collect_author_credentials([target], record_set.get)
+        considered_ids = (adverse.id for adverse in record_set.list_adverse_records((subject,)))
+        if is_effective_revocation(record, target, links, None) and record.id in considered_ids:
             return True
     return False
 
 
-def get_acknowledgment_status(holdings: RecordSet, adverse: bytes, now: int) -> AcknowledgmentStatus:
+def get_acknowledgment_status(record_set: RecordSet, adverse: bytes, now: int) -> AcknowledgmentStatus:
     """The members that have acknowledged a revocation or suspension, by the records that this node holds.
 
     A member has acknowledged it when each of its nodes has, because each node may cast the member's vote. The newest
     certificate in force of each node counts.
     """
-    nodes = get_node_certificates_by_member(holdings, now)
-    epoch = holdings.epoch
+    nodes = get_node_certificates_by_member(record_set, now)
+    epoch = record_set.epoch
     acknowledged: list[str] = []
     for member in sorted(epoch.members):
         keys = {compute_key_id(record.body.key) for record in nodes.get(member, {}).values()}
-        if keys and keys <= _get_acknowledging_keys(holdings, adverse, member):
+        if keys and keys <= _get_acknowledging_keys(record_set, adverse, member):
             acknowledged.append(member)
     missing = sorted(set(epoch.members) - set(acknowledged))
     return AcknowledgmentStatus(tuple(acknowledged), tuple(missing), epoch.quorum)

@@ -40,16 +40,16 @@ class MemberBallotState(NamedTuple):
 
 
 def may_prepare(
-    statements: MemberBallotState, choice: BallotChoice, prepared: AbstractSet[BallotChoice]
+    member_state: MemberBallotState, choice: BallotChoice, prepared: AbstractSet[BallotChoice]
 ) -> bool:
     """Whether a member may prepare an epoch in a ballot. `prepared` has the choices that a quorum has prepared.
 
     The ballot must be after the member's last one. After a commit, the member prepares only the same epoch, or an
     epoch that a quorum has prepared in a ballot between the two.
     """
-    if choice.ballot <= statements.last:
+    if choice.ballot <= member_state.last:
         return False
-    lock = statements.lock
+    lock = member_state.lock
     if lock is None or lock.epoch == choice.epoch:
         return True
     return any(
@@ -58,11 +58,11 @@ def may_prepare(
 
 
 def may_commit(
-    statements: MemberBallotState, choice: BallotChoice, prepared: AbstractSet[BallotChoice]
+    member_state: MemberBallotState, choice: BallotChoice, prepared: AbstractSet[BallotChoice]
 ) -> bool:
     """Whether a member may commit an epoch in a ballot: a quorum has prepared it, and the member is not further on."""
-    is_committed = statements.lock is not None and statements.lock.ballot == choice.ballot
-    return choice in prepared and choice.ballot >= statements.last and not is_committed
+    is_committed = member_state.lock is not None and member_state.lock.ballot == choice.ballot
+    return choice in prepared and choice.ballot >= member_state.last and not is_committed
 
 
 class BallotTracker:
@@ -79,7 +79,7 @@ class BallotTracker:
         self._prepares: dict[BallotChoice, set[str]] = {}
         self._commits: dict[BallotChoice, dict[str, SignedRecord]] = {}
         self._committed: set[BallotChoice] = set()
-        self._statements: dict[str, MemberBallotState] = {}
+        self._member_states: dict[str, MemberBallotState] = {}
         self._opened: dict[str, list[BallotChoice]] = {}
         for record in held:
             self.add(record)
@@ -96,7 +96,7 @@ class BallotTracker:
         if body.previous != self.epoch.id:
             return
         if record.header.subject != (body.epoch,):
-            # `commits_of` would not count it.
+            # `select_quorum_commits` would not count it.
             return
         if not self.epoch.is_valid_ballot_statement(record):
             return
@@ -116,10 +116,10 @@ class BallotTracker:
                 self.prepared.add(choice)
             if self.get_leader(body.ballot) == record.member:
                 opened = self._opened.setdefault(record.member, [])
-                place = bisect_left(opened, choice)
-                if choice not in opened[place : place + 1]:
-                    opened.insert(place, choice)
-        self._statements[record.member] = MemberBallotState(max(before.last, body.ballot), lock)
+                index = bisect_left(opened, choice)
+                if choice not in opened[index : index + 1]:
+                    opened.insert(index, choice)
+        self._member_states[record.member] = MemberBallotState(max(before.last, body.ballot), lock)
 
     def get_leader(self, ballot: int) -> str:
         """The member that opens a ballot: it prepares first, and the others follow."""
@@ -132,8 +132,8 @@ class BallotTracker:
         """
         choices: list[BallotChoice] = []
         for opened in self._opened.values():
-            place = bisect_left(opened, BallotChoice(until + 1, b""))
-            choices += opened[place - 1 : place] if place else ()
+            index = bisect_left(opened, BallotChoice(until + 1, b""))
+            choices += opened[index - 1 : index] if index else ()
         return sorted(choices, reverse=True)
 
     def compute_backoff_exponent(self, member: str) -> int:
@@ -142,18 +142,18 @@ class BallotTracker:
         It does so for each ballot since a quorum last took part, because the others may be away. Every third of
         the earlier ballots counts, too, because messages may take longer than a ballot.
         """
-        lasts = sorted((self.get_member_state(voter).last for voter in self._members), reverse=True)
+        last_ballots = sorted((self.get_member_state(voter).last for voter in self._members), reverse=True)
         opened = self._opened.get(member, [])
-        answered = bisect_left(opened, BallotChoice(lasts[self.epoch.quorum - 1] + 1, b""))
+        answered = bisect_left(opened, BallotChoice(last_ballots[self.epoch.quorum - 1] + 1, b""))
         return len(opened) - answered + answered // 3
 
     def is_commit_in_progress(self, epochs: Container[bytes]) -> bool:
         """Whether a quorum has prepared one of these epochs, and all may still commit it: nobody has gone further."""
-        last = max((statements.last for statements in self._statements.values()), default=-1)
+        last = max((member_state.last for member_state in self._member_states.values()), default=-1)
         return any(choice.ballot >= last and choice.epoch in epochs for choice in self.prepared)
 
     def get_member_state(self, member: str) -> MemberBallotState:
-        return self._statements.get(member, MemberBallotState())
+        return self._member_states.get(member, MemberBallotState())
 
     def get_quorum_commits(self, epoch: bytes) -> tuple[SignedRecord, ...]:
         """The commits of the ballots in which a quorum has committed an epoch; empty if there is none."""

@@ -26,23 +26,27 @@ def compute_deletion_subject(version: bytes) -> bytes:
 
 
 def sign_deletion_record(
-    author: SigningIdentity, version: bytes, place: str, files: int, at: int
+    identity: SigningIdentity, version: bytes, location: str, files: int, at: int
 ) -> SignedRecord:
     """Sign that some files of a version were deleted in a place, and that none was left there."""
     body = Observation(
-        NO_SALT, DELETED, parameters={"files": files, "place": place, "version": version.hex()}
+        NO_SALT, DELETED, parameters={"files": files, "place": location, "version": version.hex()}
     )
-    return author.create_record(
+    return identity.create_record(
         "observation", body, at, subject=(compute_deletion_subject(version),), outcome="withdrawn"
     )
 
 
 def list_deletion_records(
-    holdings: RecordSet, version: bytes, writer: str, place: str
+    record_set: RecordSet, version: bytes, writer: str, location: str
 ) -> list[VerifiedRecord[Observation]]:
     """The deletions of a version in a place. Only the node of its writer can have seen them."""
-    held = filter_by_body_type(
-        Observation, holdings.list_adverse_records({compute_deletion_subject(version)})
+    observations = filter_by_body_type(
+        Observation, record_set.list_adverse_records({compute_deletion_subject(version)})
     )
-    wanted = (writer, "node", DELETED, place)
-    return [r for r in held if (r.member, r.role, r.body.claim, r.body.parameters.get("place")) == wanted]
+    expected = (writer, "node", DELETED, location)
+    return [
+        r
+        for r in observations
+        if (r.member, r.role, r.body.claim, r.body.parameters.get("place")) == expected
+    ]

@@ -15,63 +15,67 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, fi
 
 def build_evaluation_context(
     governance: Governance,
-    holdings: RecordSet,
+    record_set: RecordSet,
     intent: VerifiedRecord[Intent],
-    ask: VerifiedRecord[VoteRequest],
-    relied: dict[bytes, AnyRecord],
+    vote_request: VerifiedRecord[VoteRequest],
+    dependency_records: dict[bytes, AnyRecord],
 ) -> EvaluationContext:
     """An ask with the held records that may count against it: adverse or conflicting records, newer owner policies."""
-    authorities = collect_authority_ids(intent, ask, relied, holdings.get)
+    authorities = collect_authority_ids(intent, vote_request, dependency_records, record_set.get)
     voucher_epochs = (
-        voucher.body.statement.epoch for voucher in filter_by_body_type(Voucher, relied.values())
+        voucher.body.statement.epoch for voucher in filter_by_body_type(Voucher, dependency_records.values())
     )
-    concerned = {intent.id, ask.id, *relied, *authorities, *voucher_epochs}
-    candidates, links = find_adverse_records(concerned, holdings)
-    relied_links = collect_reporter_credentials(relied.values(), holdings.get)
-    rivals = [*holdings.find_ticket_reuses(intent, relied.values())]
-    for record in relied.values():
+    subject_ids = {intent.id, vote_request.id, *dependency_records, *authorities, *voucher_epochs}
+    candidates, links = find_adverse_records(subject_ids, record_set)
+    dependency_links = collect_reporter_credentials(dependency_records.values(), record_set.get)
+    rivals = [*record_set.find_ticket_reuses(intent, dependency_records.values())]
+    for record in dependency_records.values():
         rivals += (
-            *holdings.state.find_conflicting_records(record),
-            *holdings.find_conflicting_versions(record),
+            *record_set.state.find_conflicting_records(record),
+            *record_set.find_conflicting_versions(record),
         )
         if record.header.kind == "owner_policy":
-            rivals += holdings.state.find_successors(record)
+            rivals += record_set.state.find_successors(record)
     candidates |= {rival.id: rival for rival in rivals}
-    authority_records = {authority: holdings.get(authority) for authority in authorities}
+    authority_records = {authority: record_set.get(authority) for authority in authorities}
     known = {authority: record for authority, record in authority_records.items() if record is not None}
     return EvaluationContext(
         governance=governance,
         intent=intent,
-        ask=ask,
-        relied=relied,
+        vote_request=vote_request,
+        dependency_records=dependency_records,
         candidates=tuple(candidates[record_id] for record_id in sorted(candidates)),
         known=known,
-        links={**links, **relied_links},
+        links={**links, **dependency_links},
     )
 
 
 def collect_authority_ids(
     intent: AnyRecord,
-    ask: AnyRecord,
-    relied: dict[bytes, AnyRecord],
+    vote_request: AnyRecord,
+    dependency_records: dict[bytes, AnyRecord],
     find: Callable[[bytes], AnyRecord | None],
 ) -> set[bytes]:
     """The certificates and credentials over the keys of a case's records, and those behind its inputs."""
-    ids = {record.authority for record in (intent, ask, *relied.values()) if record.authority is not None}
-    return ids.union(*collect_input_authorities(relied, find).values())
+    ids = {
+        record.authority
+        for record in (intent, vote_request, *dependency_records.values())
+        if record.authority is not None
+    }
+    return ids.union(*collect_input_authorities(dependency_records, find).values())
 
 
 def find_adverse_records(
-    concerned: Iterable[bytes], holdings: RecordSet
+    subject_ids: Iterable[bytes], record_set: RecordSet
 ) -> tuple[dict[bytes, AnyRecord], dict[bytes, AnyRecord]]:
     """The adverse records against some records, and the credentials above the authors of reports, both by id.
 
     Revocations and suspensions of these reports and credentials are among the adverse records.
     """
-    adverse = holdings.list_adverse_records(concerned)
-    links = collect_reporter_credentials(adverse, holdings.get)
+    adverse = record_set.list_adverse_records(subject_ids)
+    links = collect_reporter_credentials(adverse, record_set.get)
     reports = (record.id for record in adverse if is_report(record))
     revocations = (
-        record for record in holdings.list_adverse_records({*reports, *links}) if not is_report(record)
+        record for record in record_set.list_adverse_records({*reports, *links}) if not is_report(record)
     )
     return {record.id: record for record in (*adverse, *revocations)}, links

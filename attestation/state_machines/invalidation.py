@@ -33,19 +33,19 @@ from comity.attestation.state_machines.record_set import RecordSet
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Metering, Observation
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.bodies.outcome import Obligation, Parameter
-from comity.protocol.decision_inputs.execution_modes import APART
-from comity.protocol.decision_inputs.value_obligations import LISTS, VALUE_OBLIGATIONS
+from comity.protocol.decision_inputs.execution_modes import ISOLATED_ENVIRONMENTS
+from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS, VALUE_OBLIGATIONS
 from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, filter_by_body_type
 
 VersionRecord: TypeAlias = VerifiedRecord[MaterializationRecord]
 
-FAILED: Final = "verification_failed"
+VERIFICATION_FAILED: Final = "verification_failed"
 """The code of the finding on which a writer takes back its own version."""
-VERSIONS_BACK_MAX: Final = 64
+ROLLBACK_DEPTH_MAX: Final = 64
 """The most versions that one slot goes back. Each of them was promoted and then found wrong."""
-MARKS_MAX: Final = 8
+TAINT_RECORDS_MAX: Final = 8
 """The most marks that a node writes for one version.
 
 A member may report an input and withdraw the report again and again. Without this limit, others would have to write as
@@ -70,88 +70,96 @@ class VersionFindings:
     """
 
     codes: frozenset[str] = frozenset()
-    marked: bool = False
+    tainted: bool = False
 
 
-def get_version_findings(holdings: RecordSet, made: VersionRecord, now: int) -> VersionFindings | None:
+def get_version_findings(
+    record_set: RecordSet, materialization: VersionRecord, now: int
+) -> VersionFindings | None:
     """The findings that count against a version now; None until the epoch's taxonomy and policies have arrived."""
-    effects = compute_version_adverse_effects(holdings, made, now)
+    effects = compute_version_adverse_effects(record_set, materialization, now)
     if effects is None:
         return None
-    codes = {finding.cause.code for finding in effects.against.get(made.id, ())}
-    if made.id in effects.struck:
-        codes.add(effects.struck[made.id])
-    return VersionFindings(frozenset(codes), made.id in effects.marked)
+    codes = {finding.cause.code for finding in effects.findings_by_id.get(materialization.id, ())}
+    if materialization.id in effects.voided:
+        codes.add(effects.voided[materialization.id])
+    return VersionFindings(frozenset(codes), materialization.id in effects.tainted)
 
 
-def is_version_out_of_date(holdings: RecordSet, version: bytes, now: int) -> bool:
+def is_version_out_of_date(record_set: RecordSet, version: bytes, now: int) -> bool:
     """Whether a withdrawal has reached a version."""
     is_reported = any(
-        is_out_of_date_report(adverse.body) for adverse in holdings.list_adverse_records({version})
+        is_out_of_date_report(adverse.body) for adverse in record_set.list_adverse_records({version})
     )
-    record = holdings.get(version, MaterializationRecord) if is_reported else None
-    effects = compute_version_adverse_effects(holdings, record, now) if record is not None else None
+    record = record_set.get(version, MaterializationRecord) if is_reported else None
+    effects = compute_version_adverse_effects(record_set, record, now) if record is not None else None
     return effects is not None and is_out_of_date(effects, version)
 
 
 def compute_version_adverse_effects(
-    holdings: RecordSet, version: VersionRecord, now: int
+    record_set: RecordSet, version: VersionRecord, now: int
 ) -> AdverseEffects | None:
     """The adverse records that count against a version now; None if they cannot be weighed yet.
 
     The intent is not needed. It may have been pruned while a result in another coalition descends from the version.
     """
-    governance = holdings.get_governance()
+    governance = record_set.get_governance()
     if governance is None:
         return None
-    candidates, links = find_adverse_records({version.id}, holdings)
-    speakers = ReportingRights(governance.epoch, governance.taxonomy, governance.observers, links)
-    adverse = (*candidates.values(), *holdings.find_conflicting_versions(version))
-    return evaluate_adverse_records(adverse, version, None, {version.id: version}, {}, speakers, now)
+    candidates, links = find_adverse_records({version.id}, record_set)
+    reporting_rights = ReportingRights(governance.epoch, governance.taxonomy, governance.observers, links)
+    adverse = (*candidates.values(), *record_set.find_conflicting_versions(version))
+    return evaluate_adverse_records(adverse, version, None, {version.id: version}, {}, reporting_rights, now)
 
 
 # The newest version that stands
 
 
-def get_retraction_outcomes(holdings: RecordSet, made: AnyRecord) -> frozenset[str]:
+def get_retraction_outcomes(record_set: RecordSet, materialization: AnyRecord) -> frozenset[str]:
     """The outcomes with which a writer has taken its version back: `rolled_back` or `quarantined`. Otherwise empty."""
-    adverse = holdings.list_adverse_records({made.id})
-    own = (record for record in adverse if record.header.kind == "actuation" and record.member == made.member)
+    adverse = record_set.list_adverse_records({materialization.id})
+    own = (
+        record
+        for record in adverse
+        if record.header.kind == "actuation" and record.member == materialization.member
+    )
     return frozenset(record.header.outcome for record in own if record.header.outcome)
 
 
-def resolve_head_version(holdings: RecordSet, newest: bytes) -> bytes | None:
+def resolve_head_version(record_set: RecordSet, newest: bytes) -> bytes | None:
     """The version that counts as a slot's newest, given the promoted version of the highest generation.
 
     If `newest` was rolled back, this is the last earlier version that was not taken back, or None if none is held.
     """
     # Most versions have no adverse records, and need not be read for this: an asset may have thousands of slots.
-    version = holdings.get(newest, MaterializationRecord) if holdings.list_adverse_records({newest}) else None
-    if version is None or "rolled_back" not in get_retraction_outcomes(holdings, version):
+    version = (
+        record_set.get(newest, MaterializationRecord) if record_set.list_adverse_records({newest}) else None
+    )
+    if version is None or "rolled_back" not in get_retraction_outcomes(record_set, version):
         return newest
-    before = _find_rollback_target(holdings, version)
-    return before.id if before is not None else None
+    earlier = _find_rollback_target(record_set, version)
+    return earlier.id if earlier is not None else None
 
 
-def _find_rollback_target(holdings: RecordSet, version: VersionRecord) -> VersionRecord | None:
+def _find_rollback_target(record_set: RecordSet, version: VersionRecord) -> VersionRecord | None:
     return next(
         (
             old
-            for old in iter_previous_versions(holdings, version)
-            if not get_retraction_outcomes(holdings, old)
+            for old in iter_previous_versions(record_set, version)
+            if not get_retraction_outcomes(record_set, old)
         ),
         None,
     )
 
 
-def iter_previous_versions(holdings: RecordSet, version: VersionRecord) -> Iterator[VersionRecord]:
+def iter_previous_versions(record_set: RecordSet, version: VersionRecord) -> Iterator[VersionRecord]:
     """The earlier versions of the same realm that a version replaced, the newest first, if they are held.
 
     A chain by an older node may lead through previews. These are skipped, because production never replaces a preview.
     """
     realm = version.header.realm
-    for _ in range(VERSIONS_BACK_MAX):
-        previous = holdings.get(version.body.previous, MaterializationRecord)
+    for _ in range(ROLLBACK_DEPTH_MAX):
+        previous = record_set.get(version.body.previous, MaterializationRecord)
         if previous is None:
             return
         version = previous
@@ -163,13 +171,13 @@ def iter_previous_versions(holdings: RecordSet, version: VersionRecord) -> Itera
 
 
 def retract_failed_version(
-    holdings: RecordSet,
-    author: SigningIdentity,
-    made: VersionRecord,
+    record_set: RecordSet,
+    identity: SigningIdentity,
+    materialization: VersionRecord,
     now: int,
     *,
     is_newest: bool,
-    is_cleared: Callable[[VersionRecord], bool],
+    passes_access_check: Callable[[VersionRecord], bool],
 ) -> SignedRecord | None:
     """Take back this organization's own version if a verification that counts has failed.
 
@@ -185,27 +193,33 @@ def retract_failed_version(
     Returns the record that takes the version back; None if there is nothing to take back.
     """
     if (
-        made.member != author.member
-        or made.header.outcome != "promoted"
-        or get_retraction_outcomes(holdings, made)
+        materialization.member != identity.member
+        or materialization.header.outcome != "promoted"
+        or get_retraction_outcomes(record_set, materialization)
     ):
         return None
-    wrong = get_version_findings(holdings, made, now)
-    if wrong is None or FAILED not in wrong.codes or holdings.get(made.body.intent, Intent) is None:
+    findings = get_version_findings(record_set, materialization, now)
+    if (
+        findings is None
+        or VERIFICATION_FAILED not in findings.codes
+        or record_set.get(materialization.body.intent, Intent) is None
+    ):
         return None
     outcome: Literal["rolled_back", "quarantined"] = "quarantined"
-    if is_newest and _can_roll_back(holdings, made, is_cleared):
+    if is_newest and _can_roll_back(record_set, materialization, passes_access_check):
         outcome = "rolled_back"
     body = msgspec.structs.replace(
-        made.body, salt=NO_SALT, metering=Metering(authority=made.body.metering.authority)
+        materialization.body,
+        salt=NO_SALT,
+        metering=Metering(authority=materialization.body.metering.authority),
     )
-    header = made.header
+    header = materialization.header
     try:
-        return author.create_record(
+        return identity.create_record(
             "actuation",
             body,
             now,
-            subject=(made.id,),
+            subject=(materialization.id,),
             outcome=outcome,
             realm=header.realm,
             governance=header.governance,
@@ -217,48 +231,55 @@ def retract_failed_version(
 
 
 def _can_roll_back(
-    holdings: RecordSet, version: VersionRecord, is_cleared: Callable[[VersionRecord], bool]
+    record_set: RecordSet, version: VersionRecord, passes_access_check: Callable[[VersionRecord], bool]
 ) -> bool:
     """Whether the work is reversible by its intent, and an earlier version is cleared and keeps to the newer permit.
 
     Versions in one of the realms `APART` replace no earlier version.
     """
-    permitted = find_permitted_partition(version.body, holdings.get)
-    if version.header.realm in APART or permitted is None or not permitted.group.reversible:
+    permitted = find_permitted_partition(version.body, record_set.get)
+    if version.header.realm in ISOLATED_ENVIRONMENTS or permitted is None or not permitted.group.reversible:
         return False
-    withheld = set(permitted.list_withheld_columns(holdings.get))
-    before = _find_rollback_target(holdings, version)
-    if before is None:
+    withheld = set(permitted.list_withheld_columns(record_set.get))
+    earlier = _find_rollback_target(record_set, version)
+    if earlier is None:
         return False
     if permitted.group.listed:
-        withheld.update(permitted.find_disallowed_columns(before.body.content.columns))
-    return is_cleared(before) and _satisfies_later_permit(before, version, withheld)
+        withheld.update(permitted.find_disallowed_columns(earlier.body.content.columns))
+    return passes_access_check(earlier) and _satisfies_later_permit(earlier, version, withheld)
 
 
-def _satisfies_later_permit(before: VersionRecord, later: VersionRecord, withheld: set[str]) -> bool:
+def _satisfies_later_permit(earlier: VersionRecord, later: VersionRecord, withheld: set[str]) -> bool:
     """Whether an earlier version keeps to the permit of a later one. Policy may have become stricter between them."""
-    kept = before.header.governance.restrictions if before.header.governance is not None else ()
-    wanted = later.header.governance.restrictions if later.header.governance is not None else ()
-    if not all(any(is_as_strict(one, other) for one in kept) for other in wanted):
+    earlier_restrictions = (
+        earlier.header.governance.restrictions if earlier.header.governance is not None else ()
+    )
+    required_restrictions = (
+        later.header.governance.restrictions if later.header.governance is not None else ()
+    )
+    if not all(
+        any(is_as_strict(applied, required) for applied in earlier_restrictions)
+        for required in required_restrictions
+    ):
         return False
-    return withheld.isdisjoint(before.body.content.columns)
+    return withheld.isdisjoint(earlier.body.content.columns)
 
 
-def is_as_strict(one: Obligation, other: Obligation) -> bool:
+def is_as_strict(obligation: Obligation, other: Obligation) -> bool:
     """Whether an obligation leaves out all that another one leaves out. A larger number leaves out more."""
-    if one.code != other.code or one.parameters.keys() != other.parameters.keys():
+    if obligation.code != other.code or obligation.parameters.keys() != other.parameters.keys():
         return False
-    if one.code in VALUE_OBLIGATIONS:
+    if obligation.code in VALUE_OBLIGATIONS:
         # An earlier version may have rows of people who are in the list by now.
-        return one == other and one.code not in LISTS
-    pairs = ((one.parameters[name], value) for name, value in other.parameters.items())
+        return obligation == other and obligation.code not in LIST_FILTERS
+    pairs = ((obligation.parameters[name], value) for name, value in other.parameters.items())
     return all(a >= b if isinstance(a, int) and isinstance(b, int) else a == b for a, b in pairs)
 
 
 def update_taint_records(
-    holdings: RecordSet,
-    author: SigningIdentity,
-    made: VersionRecord,
+    record_set: RecordSet,
+    identity: SigningIdentity,
+    materialization: VersionRecord,
     now: int,
     origins: Iterable[tuple[VersionValidity, bytes]] = (),
     *,
@@ -270,7 +291,7 @@ def update_taint_records(
 
     - If an input was found wrong and no member's mark counts yet, the node writes a mark.
     - If an input is out of date and the version is not yet, the node writes a mark with that cause.
-    - If every input is held, the node takes back those of its marks whose cause has ended. After `MARKS_MAX` marks the
+    - If every input is held, the node takes back those of its marks whose cause has ended. After `TAINT_RECORDS_MAX` marks the
       last mark stays.
 
     An input is wrong if a finding or a mark counts against it, and out of date if a withdrawal has reached it. The
@@ -280,85 +301,100 @@ def update_taint_records(
         origins: the origins of the crossings into the version, with what the writer knows of the data behind them.
         knows_origins: whether the writer holds all versions behind the crossings.
     """
-    state = made.header.governance
-    if made.header.outcome != "promoted" or state is None:
+    state = materialization.header.governance
+    if materialization.header.outcome != "promoted" or state is None:
         return ()
-    if author.member not in {made.member, *state.owners}:
+    if identity.member not in {materialization.member, *state.owners}:
         return ()
-    marks = _list_own_taint_records(holdings, author, made.id)
-    standing = [
+    taint_records = _list_own_taint_records(record_set, identity, materialization.id)
+    active = [
         r
-        for r in marks
-        if not any(b.header.kind == "revocation" for b in holdings.list_adverse_records({r.id}))
+        for r in taint_records
+        if not any(b.header.kind == "revocation" for b in record_set.list_adverse_records({r.id}))
     ]
-    inputs = [*((get_version_validity(holdings, i, now), i) for i in sorted(made.body.inputs)), *origins]
-    worst, wrong = max(inputs, key=lambda pair: pair[0], default=(VersionValidity.SOUND, b""))
-    ended = [record for record in standing if _get_taint_cause(record) > worst]
-    may_end = knows_origins and len(marks) < MARKS_MAX
-    if ended and not (may_end and all(map(holdings.get, made.body.inputs))):
+    inputs = [
+        *((get_version_validity(record_set, i, now), i) for i in sorted(materialization.body.inputs)),
+        *origins,
+    ]
+    worst, worst_input_id = max(inputs, key=lambda pair: pair[0], default=(VersionValidity.SOUND, b""))
+    obsolete = [record for record in active if _get_taint_cause(record) > worst]
+    may_revoke = knows_origins and len(taint_records) < TAINT_RECORDS_MAX
+    if obsolete and not (may_revoke and all(map(record_set.get, materialization.body.inputs))):
         return ()
-    back = Revocation(salt=NO_SALT, reason="inputs_stand_again")
-    records = [author.create_record("revocation", back, now, subject=(record.id,)) for record in ended]
+    revocation = Revocation(salt=NO_SALT, reason="inputs_stand_again")
+    records = [
+        identity.create_record("revocation", revocation, now, subject=(record.id,)) for record in obsolete
+    ]
     if (
         worst
-        and worst not in map(_get_taint_cause, standing)
-        and (findings := get_version_findings(holdings, made, now)) is not None
+        and worst not in map(_get_taint_cause, active)
+        and (findings := get_version_findings(record_set, materialization, now)) is not None
     ):
         # Without a number, the mark could be the same record as one that was taken back in the same second.
         cause: dict[str, Parameter] = (
-            {"cause": OUT_OF_DATE, "number": len(marks)} if worst is VersionValidity.OUT_OF_DATE else {}
+            {"cause": OUT_OF_DATE, "number": len(taint_records)}
+            if worst is VersionValidity.OUT_OF_DATE
+            else {}
         )
-        if not (OUT_OF_DATE in findings.codes if cause else findings.marked):
+        if not (OUT_OF_DATE in findings.codes if cause else findings.tainted):
             body = Observation(
-                NO_SALT, ANCESTOR_FAILED, parameters={"input": shorten_record_id(wrong), **cause}
+                NO_SALT, ANCESTOR_FAILED, parameters={"input": shorten_record_id(worst_input_id), **cause}
             )
-            realm = made.header.realm
+            realm = materialization.header.realm
             records.append(
-                author.create_record(
-                    "observation", body, now, subject=(made.id,), outcome="disputed", realm=realm
+                identity.create_record(
+                    "observation", body, now, subject=(materialization.id,), outcome="disputed", realm=realm
                 )
             )
     return tuple(records)
 
 
-def infer_input_validity(holdings: RecordSet, version: VersionRecord, now: int) -> VersionValidity:
+def infer_input_validity(record_set: RecordSet, version: VersionRecord, now: int) -> VersionValidity:
     """The worst state of a version's inputs, by the marks that count against it. The inputs need not be held."""
     effects, inputs = (
-        compute_version_adverse_effects(holdings, version, now),
+        compute_version_adverse_effects(record_set, version, now),
         set(map(shorten_record_id, version.body.inputs)),
     )
-    held = holdings.get_all(effects.ids if effects is not None else (), Observation)
-    marks = (r for r in held if r.body.claim == ANCESTOR_FAILED and r.body.parameters.get("input") in inputs)
-    return max(map(_get_taint_cause, marks), default=VersionValidity.SOUND)
+    observations = record_set.get_all(effects.ids if effects is not None else (), Observation)
+    taint_records = (
+        r
+        for r in observations
+        if r.body.claim == ANCESTOR_FAILED and r.body.parameters.get("input") in inputs
+    )
+    return max(map(_get_taint_cause, taint_records), default=VersionValidity.SOUND)
 
 
 def _get_taint_cause(observation: AnyRecord) -> VersionValidity:
     return VersionValidity.OUT_OF_DATE if is_out_of_date_report(observation.body) else VersionValidity.WRONG
 
 
-def get_version_validity(holdings: RecordSet, version: bytes, now: int) -> VersionValidity:
-    if is_version_out_of_date(holdings, version, now):
+def get_version_validity(record_set: RecordSet, version: bytes, now: int) -> VersionValidity:
+    if is_version_out_of_date(record_set, version, now):
         return VersionValidity.OUT_OF_DATE
     return (
-        VersionValidity.WRONG if is_invalidated_or_tainted(holdings, version, now) else VersionValidity.SOUND
+        VersionValidity.WRONG
+        if is_invalidated_or_tainted(record_set, version, now)
+        else VersionValidity.SOUND
     )
 
 
-def is_invalidated_or_tainted(holdings: RecordSet, version: bytes, now: int) -> bool:
+def is_invalidated_or_tainted(record_set: RecordSet, version: bytes, now: int) -> bool:
     """Whether a finding or a mark counts against a version now. Versions made from it are then to be marked."""
     # Most inputs have no adverse records, and need not be read again for this.
-    if not holdings.list_adverse_records({version}):
+    if not record_set.list_adverse_records({version}):
         return False
-    record = holdings.get(version, MaterializationRecord)
+    record = record_set.get(version, MaterializationRecord)
     if record is None:
         return False
-    findings = get_version_findings(holdings, record, now)
-    return findings is not None and (bool(findings.codes) or findings.marked)
+    findings = get_version_findings(record_set, record, now)
+    return findings is not None and (bool(findings.codes) or findings.tainted)
 
 
 def _list_own_taint_records(
-    holdings: RecordSet, author: SigningIdentity, version: bytes
+    record_set: RecordSet, identity: SigningIdentity, version: bytes
 ) -> list[VerifiedRecord[Observation]]:
     """The marks of a version that this node signed, including marks that it has taken back."""
-    held = filter_by_body_type(Observation, holdings.list_adverse_records({version}))
-    return [r for r in held if r.header.key == author.signer.key_id and r.body.claim == ANCESTOR_FAILED]
+    observations = filter_by_body_type(Observation, record_set.list_adverse_records({version}))
+    return [
+        r for r in observations if r.header.key == identity.signer.key_id and r.body.claim == ANCESTOR_FAILED
+    ]

@@ -26,7 +26,7 @@ from comity.attestation.state_machines.ballots import BallotChoice, may_commit, 
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.protocol.bodies.governance import Commit, Epoch, NodeCertificate, Prepare
 from comity.protocol.errors import VerificationError
-from comity.protocol.limits import ASK_AHEAD_S, SIGNING_S_MAX
+from comity.protocol.limits import SIGNING_S_MAX, VOTE_REQUEST_AHEAD_S
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import VerifiedRecord
 
@@ -36,8 +36,8 @@ DRAFTS_PER_MEMBER_MAX: Final = 8
 """Drafts of one author. Beyond this, the oldest is dropped."""
 DRAFT_BYTES_PER_MEMBER_MAX: Final = 262_144
 """Bytes of these drafts. Those of 13 members fit into one page of governance records."""
-PAUSES_MAX: Final = 6
-"""A member opens half as many ballots after each pause (`Ballots.pauses`), and at last every 64th of its own."""
+BACKOFF_EXPONENT_MAX: Final = 6
+"""A member opens half as many ballots after each pause (`BallotTracker.compute_backoff_exponent`), and at last every 64th of its own."""
 PROPOSED: Final = "epoch_proposed"
 DECLINED: Final = "epoch_declined"
 WITHDRAWN: Final = "epoch_withdrawn"
@@ -79,25 +79,27 @@ class ProposalComments:
     declined: Mapping[str, str]
 
 
-def read_proposal(holdings: RecordSet, draft: VerifiedRecord[Epoch]) -> ProposalComments:
+def read_proposal(record_set: RecordSet, draft: VerifiedRecord[Epoch]) -> ProposalComments:
     """The comments on a draft. Only its author can withdraw it, and say until when it is proposed."""
-    ends = draft.body.started + SIGNING_S_MAX
+    latest_expiry = draft.body.started + SIGNING_S_MAX
     until, reason, withdrawn = 0, "", False
     declined: dict[str, str] = {}
-    for record in sorted(holdings.list_comments(draft.id), key=lambda remark: (remark.header.at, remark.id)):
+    for record in sorted(
+        record_set.list_comments(draft.id), key=lambda comment: (comment.header.at, comment.id)
+    ):
         if record.role not in ("organization", "node"):
             continue
-        why = str(record.body.parameters.get(REASON, ""))
+        comment_reason = str(record.body.parameters.get(REASON, ""))
         is_author = record.member == draft.member
         if record.body.code == DECLINED and not is_author:
-            declined[record.member] = why
+            declined[record.member] = comment_reason
         elif record.body.code == WITHDRAWN and is_author:
-            withdrawn, reason = True, why
+            withdrawn, reason = True, comment_reason
         elif record.body.code == PROPOSED and is_author:
-            end = record.body.parameters.get(UNTIL)
-            until = max(until, end) if isinstance(end, int) else until
-            reason = reason if withdrawn else why or reason
-    return ProposalComments(min(until or ends, ends), reason, withdrawn, declined)
+            requested_expiry = record.body.parameters.get(UNTIL)
+            until = max(until, requested_expiry) if isinstance(requested_expiry, int) else until
+            reason = reason if withdrawn else comment_reason or reason
+    return ProposalComments(min(until or latest_expiry, latest_expiry), reason, withdrawn, declined)
 
 
 class EpochDrafts:
@@ -110,17 +112,17 @@ class EpochDrafts:
     """
 
     def __init__(self, author: SigningIdentity, holdings: RecordSet, earlier: Iterable[Signer] = ()) -> None:
-        self._author, self._certificate = replace(author, authority=None), author.authority
+        self._identity, self._certificate = replace(author, authority=None), author.authority
         self._signers = {signer.key_id: signer for signer in (author.signer, *earlier)}
-        self._holdings = holdings
+        self._record_set = holdings
         self._drafts: dict[bytes, EpochDraft] = {}
 
     @property
     def drafts(self) -> tuple[EpochDraft, ...]:
         """The drafts of the epoch after the newest one, with the signatures that have arrived, by their ids."""
-        newest = self._holdings.newest_epoch
-        overtaken = [i for i, draft in self._drafts.items() if draft.verified.body.previous != newest.id]
-        for draft in overtaken:
+        newest = self._record_set.newest_epoch
+        stale_ids = [i for i, draft in self._drafts.items() if draft.verified.body.previous != newest.id]
+        for draft in stale_ids:
             del self._drafts[draft]
         return tuple(self._drafts[i] for i in sorted(self._drafts))
 
@@ -133,7 +135,7 @@ class EpochDrafts:
         Raises:
             VerificationError, DecodeError: the record could not follow the newest epoch, or no member has drafted it.
         """
-        newest, known = self._holdings.newest_epoch, self._drafts.get(record.id)
+        newest, known = self._record_set.newest_epoch, self._drafts.get(record.id)
         keys = {signature.key for signature in record.signatures}
         if known is not None and keys <= {signature.key for signature in known.record.signatures}:
             return False
@@ -143,8 +145,8 @@ class EpochDrafts:
             raise VerificationError(
                 "author_wrong", f"{member} cannot draft an epoch because it is not a member", record.id
             )
-        both = merge_signatures(known.record, record) if known is not None else record
-        merged = drop_redundant_signatures(newest, both)
+        combined = merge_signatures(known.record, record) if known is not None else record
+        merged = drop_redundant_signatures(newest, combined)
         if known is not None and merged.signatures == known.record.signatures:
             return False
         verified = verify_proposed_epoch(newest, merged)
@@ -158,14 +160,14 @@ class EpochDrafts:
         """Drop the oldest drafts of a member that has too many, but none that could be in a ballot."""
         own = [draft for draft in self.drafts if draft.verified.member == member and not draft.is_signed]
         size = 0
-        for place, draft in enumerate(sorted(own, key=_get_draft_sort_key, reverse=True)):
+        for index, draft in enumerate(sorted(own, key=_get_draft_sort_key, reverse=True)):
             size += len(draft.record.to_bytes())
-            if place >= DRAFTS_PER_MEMBER_MAX or size > DRAFT_BYTES_PER_MEMBER_MAX:
+            if index >= DRAFTS_PER_MEMBER_MAX or size > DRAFT_BYTES_PER_MEMBER_MAX:
                 del self._drafts[draft.verified.id]
 
     def _list_fully_signed(self) -> list[EpochDraft]:
         """The drafts of the next epoch that have all required signatures, the oldest first."""
-        newest = self._holdings.newest_epoch.id
+        newest = self._record_set.newest_epoch.id
         signed = (draft for draft in self._drafts.values() if draft.is_signed)
         return sorted(
             (draft for draft in signed if draft.verified.body.previous == newest), key=_get_draft_sort_key
@@ -173,7 +175,7 @@ class EpochDrafts:
 
     def find_chosen_epoch(self) -> SignedRecord | None:
         """A draft that is the next epoch, by its signatures and the ballots that are held."""
-        newest, ballots = self._holdings.newest_epoch, self._holdings.ballots
+        newest, ballots = self._record_set.newest_epoch, self._record_set.ballots
         for draft in self._list_fully_signed():
             if not newest.has_ballots or ballots.get_quorum_commits(draft.verified.id):
                 return draft.record
@@ -188,22 +190,26 @@ class EpochDrafts:
         prepared only if a quorum has prepared it in a ballot in between. A withdrawn or expired proposal is prepared
         only if a quorum has prepared it.
         """
-        epoch, ballots = self._holdings.epoch, self._holdings.ballots
-        ready = {d.verified.id: d for d in self._list_fully_signed() if d.started <= now + ASK_AHEAD_S}
+        epoch, ballots = self._record_set.epoch, self._record_set.ballots
+        ready = {
+            d.verified.id: d for d in self._list_fully_signed() if d.started <= now + VOTE_REQUEST_AHEAD_S
+        }
         if not ready or ballots.epoch.id != epoch.id:
             return None
-        voice = self._find_ballot_signer()
-        if voice is None:
+        ballot_signer = self._find_ballot_signer()
+        if ballot_signer is None:
             return None
-        stated, prepared = ballots.get_member_state(self._author.member), ballots.prepared
-        ours = [
-            choice for choice in prepared if choice.epoch in ready and may_commit(stated, choice, prepared)
+        member_state, prepared = ballots.get_member_state(self._identity.member), ballots.prepared
+        committable = [
+            choice
+            for choice in prepared
+            if choice.epoch in ready and may_commit(member_state, choice, prepared)
         ]
-        if ours:
-            return self._sign_choice(voice, "commit", max(ours), now)
+        if committable:
+            return self._sign_choice(ballot_signer, "commit", max(committable), now)
         current = self._compute_current_ballot(now)
         open_now = ballots.list_opened_ballots(current + 1)
-        is_free = stated.last < current and not ballots.is_commit_in_progress(ready)
+        is_free = member_state.last < current and not ballots.is_commit_in_progress(ready)
         if (
             is_free
             and self._should_open_ballot(current, now)
@@ -213,10 +219,10 @@ class EpochDrafts:
         # An old ballot is as good as a new one: a member that was away completes it, and nobody has to open another.
         for choice in sorted(open_now, reverse=True):
             draft = ready.get(choice.epoch)
-            if draft is None or not may_prepare(stated, choice, prepared):
+            if draft is None or not may_prepare(member_state, choice, prepared):
                 continue
             if any(other.epoch == choice.epoch for other in prepared) or self._is_proposal_active(draft, now):
-                return self._sign_choice(voice, "prepare", choice, now)
+                return self._sign_choice(ballot_signer, "prepare", choice, now)
         return None
 
     def _find_ballot_signer(self) -> tuple[Signer, bytes] | None:
@@ -226,19 +232,19 @@ class EpochDrafts:
         new key, and the organization's other nodes stay silent.
         An organization key of this epoch must have certified the new key, not before the old key was listed.
         """
-        epoch, member = self._holdings.epoch, self._author.member
+        epoch, member = self._record_set.epoch, self._identity.member
         listed = epoch.get_ballot_key_id(member)
         if listed in self._signers:
             return self._signers[listed], b""
-        own = self._holdings.get(self._certificate, NodeCertificate)
+        own = self._record_set.get(self._certificate, NodeCertificate)
         if own is None or listed is None:
             return None
-        signer = self._author.signer
-        held = [r for r in self._holdings.list_by_type(NodeCertificate) if r.member == member]
-        nodes = {record.body.node for record in held if compute_key_id(record.body.key) == listed}
-        if compute_key_id(own.body.key) != signer.key_id or (nodes or {r.body.node for r in held}) != {
-            own.body.node
-        }:
+        signer = self._identity.signer
+        certificates = [r for r in self._record_set.list_by_type(NodeCertificate) if r.member == member]
+        nodes = {record.body.node for record in certificates if compute_key_id(record.body.key) == listed}
+        if compute_key_id(own.body.key) != signer.key_id or (
+            nodes or {r.body.node for r in certificates}
+        ) != {own.body.node}:
             return None
         if not epoch.can_sign_ballot(member, signer.key_id, own.root_key, own.record):
             return None
@@ -246,26 +252,26 @@ class EpochDrafts:
 
     def get_next_ballot_time(self, now: int) -> float | None:
         """When the next ballot begins, if this organization may have something to say in it."""
-        if not self._list_fully_signed() or not self._holdings.epoch.has_ballots:
+        if not self._list_fully_signed() or not self._record_set.epoch.has_ballots:
             return None
-        return float(self._holdings.epoch.body.started + (self._compute_clock_ballot(now) + 1) * BALLOT_S)
+        return float(self._record_set.epoch.body.started + (self._compute_clock_ballot(now) + 1) * BALLOT_S)
 
-    def update_certificate(self, author: SigningIdentity) -> None:
+    def update_certificate(self, identity: SigningIdentity) -> None:
         """Go on with the same key, under a new certificate."""
-        self._certificate = author.authority
+        self._certificate = identity.authority
 
     def get_voting_resume_time(self, now: int) -> int | None:
         """When this organization can take part in ballots again; None if it can now.
 
         If the clock was ahead, it has taken part in a ballot that is still to come. It says nothing in those before.
         """
-        last = self._holdings.ballots.get_member_state(self._author.member).last
+        last = self._record_set.ballots.get_member_state(self._identity.member).last
         # Members take part up to one ballot after the current one.
-        early = last - 1 - self._compute_current_ballot(now)
-        return self._holdings.epoch.body.started + (last - 1) * BALLOT_S if early > 0 else None
+        ballots_ahead = last - 1 - self._compute_current_ballot(now)
+        return self._record_set.epoch.body.started + (last - 1) * BALLOT_S if ballots_ahead > 0 else None
 
     def _compute_clock_ballot(self, now: int) -> int:
-        return (now - self._holdings.epoch.body.started) // BALLOT_S
+        return (now - self._record_set.epoch.body.started) // BALLOT_S
 
     def _compute_current_ballot(self, now: int) -> int:
         """The present ballot: that of the clock, or a later one if too few members can still speak in it.
@@ -273,41 +279,41 @@ class EpochDrafts:
         Clocks may have been ahead during a ballot. Their members say nothing in those before, and without them the
         others may be no quorum. So all go on after the ballot that a quorum has not passed yet.
         """
-        ballots, by_clock = self._holdings.ballots, self._compute_clock_ballot(now)
-        lasts = sorted(ballots.get_member_state(member).last for member in ballots.epoch.members)
-        reached = lasts[ballots.epoch.quorum - 1]
-        return by_clock if reached <= by_clock + 1 else reached + 1 + by_clock % len(lasts)
+        ballots, by_clock = self._record_set.ballots, self._compute_clock_ballot(now)
+        last_ballots = sorted(ballots.get_member_state(member).last for member in ballots.epoch.members)
+        reached = last_ballots[ballots.epoch.quorum - 1]
+        return by_clock if reached <= by_clock + 1 else reached + 1 + by_clock % len(last_ballots)
 
     def _should_open_ballot(self, ballot: int, now: int) -> bool:
         """Whether this organization opens a ballot. The more of its ballots were in vain, the fewer it opens."""
-        ballots, member = self._holdings.ballots, self._author.member
-        pause = 1 << min(ballots.compute_backoff_exponent(member), PAUSES_MAX)
+        ballots, member = self._record_set.ballots, self._identity.member
+        pause = 1 << min(ballots.compute_backoff_exponent(member), BACKOFF_EXPONENT_MAX)
         is_turn = ballot // len(ballots.epoch.members) % pause == 0
         # Ballots beyond the clock do not become more with time, so nobody has to pause.
         return ballots.get_leader(ballot) == member and (is_turn or ballot > self._compute_clock_ballot(now))
 
     def _choose_preferred_draft(self, ready: Mapping[bytes, EpochDraft], now: int) -> bytes | None:
         """The draft to open a ballot with: the one that a quorum prepared last, else the oldest."""
-        prepared = max((c for c in self._holdings.ballots.prepared if c.epoch in ready), default=None)
+        prepared = max((c for c in self._record_set.ballots.prepared if c.epoch in ready), default=None)
         if prepared is not None:
             return prepared.epoch
         return next((i for i, draft in ready.items() if self._is_proposal_active(draft, now)), None)
 
     def _is_proposal_active(self, draft: EpochDraft, now: int) -> bool:
         """Whether a draft may still be chosen: its author has not withdrawn it, and its time is not over."""
-        proposal = read_proposal(self._holdings, draft.verified)
+        proposal = read_proposal(self._record_set, draft.verified)
         return not proposal.withdrawn and now < proposal.until
 
     def _sign_choice(
-        self, voice: tuple[Signer, bytes], kind: str, choice: BallotChoice, now: int
+        self, ballot_signer: tuple[Signer, bytes], kind: str, choice: BallotChoice, now: int
     ) -> SignedRecord:
-        signer, certificate = voice
-        form = Commit if kind == "commit" else Prepare
-        previous = self._holdings.epoch.id
-        body = form(
+        signer, certificate = ballot_signer
+        body_type = Commit if kind == "commit" else Prepare
+        previous = self._record_set.epoch.id
+        body = body_type(
             NO_SALT, previous=previous, ballot=choice.ballot, epoch=choice.epoch, certificate=certificate
         )
-        return replace(self._author, signer=signer).create_record(kind, body, now, subject=(choice.epoch,))
+        return replace(self._identity, signer=signer).create_record(kind, body, now, subject=(choice.epoch,))
 
 
 def _get_draft_sort_key(draft: EpochDraft) -> tuple[int, bytes]:

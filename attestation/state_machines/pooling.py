@@ -24,41 +24,43 @@ OfferRecord: TypeAlias = VerifiedRecord[Offer]
 QuestionRecord: TypeAlias = VerifiedRecord[PooledQuery]
 
 
-def get_current_pool_tables(holdings: RecordSet) -> dict[str, TableTerms]:
-    governance = holdings.get_governance()
-    bundles = governance.bundles if governance is not None else ()
+def get_current_pool_tables(record_set: RecordSet) -> dict[str, TableTerms]:
+    governance = record_set.get_governance()
+    bundles = governance.policies if governance is not None else ()
     return {terms.name: terms for bundle in bundles for terms in bundle.policy.tables}
 
 
-def find_terms_by_digest(holdings: RecordSet, digest: bytes) -> TableTerms | None:
+def find_terms_by_digest(record_set: RecordSet, digest: bytes) -> TableTerms | None:
     """The terms with a digest, in force or not."""
-    tables = (terms for policy in holdings.list_by_type(Policy) for terms in policy.body.tables)
+    tables = (terms for policy in record_set.list_by_type(Policy) for terms in policy.body.tables)
     return next((terms for terms in tables if compute_terms_digest(terms) == digest), None)
 
 
-def get_latest_offers(holdings: RecordSet, table: str) -> dict[str, OfferRecord]:
+def get_latest_offers(record_set: RecordSet, table: str) -> dict[str, OfferRecord]:
     """By member: its newest offer of a table that it has not withdrawn. The offer may have ended."""
-    offers = (offer for offer in holdings.list_by_type(Offer) if offer.body.table == table)
+    offers = (offer for offer in record_set.list_by_type(Offer) if offer.body.table == table)
     newest: dict[str, OfferRecord] = {}
     for offer in sorted(offers, key=lambda offer: (offer.header.at, offer.id)):
-        if offer.member not in holdings.epoch.members:
+        if offer.member not in record_set.epoch.members:
             continue
-        if not is_withdrawn(holdings, offer):
+        if not is_withdrawn(record_set, offer):
             newest[offer.member] = offer
     return dict(sorted(newest.items()))
 
 
-def is_withdrawn(holdings: RecordSet, offer: OfferRecord) -> bool:
-    return any("revokes" in record.record.kind.traits for record in holdings.list_adverse_records({offer.id}))
+def is_withdrawn(record_set: RecordSet, offer: OfferRecord) -> bool:
+    return any(
+        "revokes" in record.record.kind.traits for record in record_set.list_adverse_records({offer.id})
+    )
 
 
 def _describe_kind(record: OfferRecord | QuestionRecord) -> str:
     return "query" if record.header.kind == "question" else "offer"
 
 
-def explain_why_inactive(holdings: RecordSet, record: OfferRecord | QuestionRecord, t: int) -> str:
+def explain_why_inactive(record_set: RecordSet, record: OfferRecord | QuestionRecord, t: int) -> str:
     """Why an offer or a question is not in force at t; empty if it is."""
-    terms = get_current_pool_tables(holdings).get(record.body.table)
+    terms = get_current_pool_tables(record_set).get(record.body.table)
     if terms is None or compute_terms_digest(terms) != record.body.terms:
         return (
             f"the table definition of {record.body.table} has changed since the {_describe_kind(record)} was"
@@ -70,24 +72,26 @@ def explain_why_inactive(holdings: RecordSet, record: OfferRecord | QuestionReco
 
 
 def find_originating_query(
-    holdings: RecordSet, made: VerifiedRecord[MaterializationRecord]
+    record_set: RecordSet, materialization: VerifiedRecord[MaterializationRecord]
 ) -> QuestionRecord | None:
     """The question of an answer, or of pooled figures. Only the question's coalition has it."""
-    intent = holdings.get(made.body.intent, Intent)
-    return holdings.get(intent.body.code.digest, PooledQuery) if intent is not None else None
+    intent = record_set.get(materialization.body.intent, Intent)
+    return record_set.get(intent.body.code.digest, PooledQuery) if intent is not None else None
 
 
 def find_originating_offer(
-    holdings: RecordSet, version: VerifiedRecord[MaterializationRecord]
+    record_set: RecordSet, version: VerifiedRecord[MaterializationRecord]
 ) -> OfferRecord | None:
     """The offer under which an answer was made; None for any other version."""
-    intent = holdings.get(version.body.intent, Intent) if is_site_response_asset(version.body.asset) else None
-    return holdings.get(parse_offer_id(intent.body.code.revision), Offer) if intent is not None else None
+    intent = (
+        record_set.get(version.body.intent, Intent) if is_site_response_asset(version.body.asset) else None
+    )
+    return record_set.get(parse_offer_id(intent.body.code.revision), Offer) if intent is not None else None
 
 
-def list_required_approvals(holdings: RecordSet, offer: OfferRecord | None) -> tuple[str, ...]:
+def list_required_approvals(record_set: RecordSet, offer: OfferRecord | None) -> tuple[str, ...]:
     """The classes of authority that approve each answer under an offer: that of the terms, and the site's own."""
     if offer is None:
         return ()
-    terms = find_terms_by_digest(holdings, offer.body.terms)
+    terms = find_terms_by_digest(record_set, offer.body.terms)
     return tuple(sorted(filter(None, {offer.body.approval, terms.approval if terms else None})))

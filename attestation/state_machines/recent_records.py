@@ -18,7 +18,7 @@ class RecentRecords(OrderedDict[bytes, AnyRecord]):
 
     Attributes:
         size: the bytes of all headers and bodies.
-        used: the ids of the records that were held or read since the last call of `let_go_unused`.
+        used: the ids of the records that were held or read since the last call of `evict_unused`.
     """
 
     def __init__(self) -> None:

@@ -29,7 +29,12 @@ from comity.attestation.state_machines.recent_records import RecentRecords
 from comity.attestation.state_machines.ticket_runs import TicketRunIndex
 from comity.attestation.state_machines.tracked_intent import NewRecordIndex
 from comity.protocol.bodies.accountability import MisbehaviorProof
-from comity.protocol.bodies.contradictions import RULES, VersionSlot, get_version_slot, get_voting_round
+from comity.protocol.bodies.contradictions import (
+    CONTRADICTION_RULES,
+    VersionSlot,
+    get_version_slot,
+    get_voting_round,
+)
 from comity.protocol.bodies.governance import (
     Comment,
     Credential,
@@ -40,17 +45,17 @@ from comity.protocol.bodies.governance import (
     Taxonomy,
 )
 from comity.protocol.decision_inputs.editions import Edition, find_limit_violation, select_engine
-from comity.protocol.decision_inputs.governance_index import TAKING_BACK, GovernanceIndex
+from comity.protocol.decision_inputs.governance_index import REVOKING_KINDS, GovernanceIndex
 from comity.protocol.decision_inputs.launch_tickets import MemberTicket, is_second_run
-from comity.protocol.decision_inputs.unread_records import read_brief
+from comity.protocol.decision_inputs.unread_records import decode_header_summary
 from comity.protocol.decision_inputs.vouchers import Voucher
 from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
-from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, ASK_AHEAD_S
+from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, VOTE_REQUEST_AHEAD_S
 from comity.protocol.serialization.body_decoding import B
 from comity.protocol.serialization.encoding import CanonicalStruct, encode
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
-from comity.protocol.serialization.kinds import KIND_OF, list_kinds_with_trait
+from comity.protocol.serialization.kinds import KIND_BY_BODY_TYPE, list_kinds_with_trait
 from comity.protocol.serialization.verified import (
     AnyRecord,
     VerifiedRecord,
@@ -58,20 +63,20 @@ from comity.protocol.serialization.verified import (
     has_body_type,
 )
 
-_READ_LATER: Final = list_kinds_with_trait("read_later")
-PERMITS_READ_MAX: Final = 1_024
+_LAZY_KINDS: Final = list_kinds_with_trait("read_later")
+LOADED_PERMITS_MAX: Final = 1_024
 """Permits whose records were read from the store. That is more than the permits that are in use at one time."""
-SLOTS_HELD_MAX: Final = 16_384
+CACHED_SLOTS_MAX: Final = 16_384
 """Slots whose actuations are remembered. For other slots the store is read again."""
 SLOT_RIVALS_MAX: Final = ADVERSE_PER_VOTE_MAX + 1
 """Actuations of one slot that are remembered, the first by id. A vote could not name more of them."""
-EPOCHS_COMING_MAX: Final = 16
+FUTURE_EPOCHS_MAX: Final = 16
 """Epochs that all members have signed and that have not begun. This organization has signed each of them, too."""
-ROUNDS_HELD_MAX: Final = 65_536
+TRACKED_ROUNDS_MAX: Final = 65_536
 """Asks and votes that are remembered, to notice a second one for the same intent and t."""
-REMARKS_MAX: Final = 16
+COMMENTS_PER_MEMBER_MAX: Final = 16
 """Comments of one member on one record that are read. A member proposes, declines or withdraws an epoch once."""
-VOUCHERS_HELD_MAX: Final = 1_024
+INDEXED_VOUCHERS_MAX: Final = 1_024
 """Vouchers of one member that are looked at: those that end last. A carrier joins small ones, so it has far fewer."""
 CONTRADICTIONS_MAX: Final = 4
 """Contradictions of one member that wait for a proof. They are enough to expose a member that has more of them."""
@@ -133,17 +138,17 @@ class RecordSet:
         self._load = load
         self._load_about = load_about
         self._load_slot = load_slot
-        self._examines = examines
+        self._validates = examines
         self._epochs: list[EpochState] = []
-        self._coming: list[EpochState] = []
+        self._future_epochs: list[EpochState] = []
         self.domains: set[str] = set()
         """The domains in which members write or have written assets, with those of former members."""
         self._ballots: BallotTracker | None = None
         self._comment_ids: dict[tuple[bytes, str], list[bytes]] = {}
-        self._engine_of_epoch: tuple[int, tuple[bytes, Edition]] | None = None
+        self._cached_engine: tuple[int, tuple[bytes, Edition]] | None = None
         self._execution = RecentRecords()
-        self._about: dict[bytes, set[bytes]] = {}
-        self._permits_read: OrderedDict[bytes, None] = OrderedDict()
+        self._ids_by_subject: dict[bytes, set[bytes]] = {}
+        self._loaded_permits: OrderedDict[bytes, None] = OrderedDict()
         self._by_body: dict[tuple[str, bytes], bytes] = {}
         self._parking = WaitingRecords()
         self._slots: OrderedDict[VersionSlot, set[bytes]] = OrderedDict()
@@ -152,13 +157,13 @@ class RecordSet:
         self.vouchers: dict[str, list[VoucherEntry]] = {}
         """The vouchers of each member, in ascending order."""
         self.launches = TicketRunIndex(load_launches)
-        self.accused = AccusationIndex()
-        self.acknowledged = AcknowledgmentIndex()
-        self.sets_aside: Callable[[bytes], bool] = lambda _: False
+        self.accusations = AccusationIndex()
+        self.acknowledgments = AcknowledgmentIndex()
+        self.is_set_aside: Callable[[bytes], bool] = lambda _: False
         """Whether this member does not rely on one of its own credentials for now. It changes no judgement."""
-        self.holder = ""
+        self.local_member = ""
         """The member whose node holds the records, if a node does."""
-        self._news = NewRecordIndex()
+        self._new_records = NewRecordIndex()
         self._governance: Governance | None = None
 
     # Epochs
@@ -170,25 +175,25 @@ class RecordSet:
 
         Args:
             commits: commits of a ballot, beside those that are held.
-            now: this node's clock, in whole seconds. An epoch that begins later than `ASK_AHEAD_S` from now is kept,
+            now: this node's clock, in whole seconds. An epoch that begins later than `VOTE_REQUEST_AHEAD_S` from now is kept,
                 and comes into force with `begin`. If `now` is None, the time is ignored, for example to read old
                 records.
 
         Raises:
             VerificationError, DecodeError: the record is not the next epoch, lacks a required signature or the commits
-                that chose it, or `EPOCHS_COMING_MAX` epochs already wait to begin.
+                that chose it, or `FUTURE_EPOCHS_MAX` epochs already wait to begin.
         """
         chain, number = self.chain, record.header.number
         if number < len(chain) and chain[number].id == record.id:
             return chain[number]
-        held_commits = self.ballots.get_quorum_commits(record.id) if chain else ()
+        known_commits = self.ballots.get_quorum_commits(record.id) if chain else ()
         state = (
-            verify_successor(chain[-1], record, (*held_commits, *commits))
+            verify_successor(chain[-1], record, (*known_commits, *commits))
             if chain
             else verify_genesis(record)
         )
-        is_early = now is not None and state.body.started > now + ASK_AHEAD_S
-        if len(self._coming) >= EPOCHS_COMING_MAX:
+        is_early = now is not None and state.body.started > now + VOTE_REQUEST_AHEAD_S
+        if len(self._future_epochs) >= FUTURE_EPOCHS_MAX:
             raise VerificationError(
                 "epoch_early",
                 "cannot accept this epoch, because too many earlier epochs have not started yet",
@@ -196,7 +201,7 @@ class RecordSet:
             )
         # Records of new members verify from now on. The epoch in force decides which records count.
         self.directory.add_member_keys(state.body.members, state.body.ballot_keys)
-        (self._coming if is_early or self._coming else self._epochs).append(state)
+        (self._future_epochs if is_early or self._future_epochs else self._epochs).append(state)
         self.domains.update(domain for member in state.members.values() for domain in member.namespaces)
         self._ballots = BallotTracker(
             state, (*self.state.list_by_kind("prepare"), *self.state.list_by_kind("commit"))
@@ -210,17 +215,17 @@ class RecordSet:
 
     def activate_due_epochs(self, now: int) -> tuple[EpochState, ...]:
         """Put the epochs in force whose time has come. Returns them."""
-        due = [state for state in self._coming if state.body.started <= now + ASK_AHEAD_S]
+        due = [state for state in self._future_epochs if state.body.started <= now + VOTE_REQUEST_AHEAD_S]
         if due:
             self._epochs += due
-            del self._coming[: len(due)]
+            del self._future_epochs[: len(due)]
             self._governance = None
         return tuple(due)
 
     @property
     def next_activation_time(self) -> int | None:
         """The time from which `begin` puts another epoch in force; None if no epoch waits."""
-        return self._coming[0].body.started - ASK_AHEAD_S if self._coming else None
+        return self._future_epochs[0].body.started - VOTE_REQUEST_AHEAD_S if self._future_epochs else None
 
     @property
     def epoch(self) -> EpochState:
@@ -247,7 +252,7 @@ class RecordSet:
     @property
     def chain(self) -> tuple[EpochState, ...]:
         """All epochs, including those that have not begun."""
-        return (*self._epochs, *self._coming)
+        return (*self._epochs, *self._future_epochs)
 
     def list_epoch_records(self) -> tuple[SignedRecord, ...]:
         return tuple(state.verified.record for state in self._epochs)
@@ -264,9 +269,9 @@ class RecordSet:
     def _select_engine(self) -> tuple[bytes, Edition]:
         """The engine for the epoch in force, and its edition. Every record that arrives asks for it."""
         epoch = self.epoch
-        if self._engine_of_epoch is None or self._engine_of_epoch[0] != epoch.number:
-            self._engine_of_epoch = (epoch.number, select_engine(epoch.body.engines, self.engines))
-        return self._engine_of_epoch[1]
+        if self._cached_engine is None or self._cached_engine[0] != epoch.number:
+            self._cached_engine = (epoch.number, select_engine(epoch.body.engines, self.engines))
+        return self._cached_engine[1]
 
     def get_governance(self) -> Governance | None:
         """The governance in force, compiled; None until the taxonomy and the policies of the epoch have arrived.
@@ -279,15 +284,15 @@ class RecordSet:
         return self._governance
 
     def _is_former_member(self) -> bool:
-        if self.holder in self.epoch.members:
+        if self.local_member in self.epoch.members:
             return False
-        return any(self.holder in epoch.members for epoch in self._epochs)
+        return any(self.local_member in epoch.members for epoch in self._epochs)
 
     def with_governance(self, governance: Governance) -> RecordSet:
         """The same holdings, as if another governance were in force. They are for dry runs: do not add to them."""
-        supposed = copy(self)
-        supposed._governance = governance  # noqa: SLF001  # an object of this class
-        return supposed
+        dry_run_copy = copy(self)
+        dry_run_copy._governance = governance  # noqa: SLF001  # an object of this class
+        return dry_run_copy
 
     def list_missing_governance_digests(self) -> tuple[bytes, ...]:
         """Digests of the taxonomy and the policies that the epoch names and that are not held."""
@@ -300,7 +305,7 @@ class RecordSet:
         )
 
     def compile_governance(
-        self, epoch: EpochState, judged_by: tuple[bytes, Edition] | None = None
+        self, epoch: EpochState, engine_and_edition: tuple[bytes, Edition] | None = None
     ) -> Governance | None:
         """An epoch with its taxonomy and compiled policies; None if one of them is not held or does not compile.
 
@@ -312,7 +317,7 @@ class RecordSet:
         if taxonomy is None:
             return None
         bundles: list[CompiledPolicy] = []
-        engine, edition = judged_by or select_engine(body.engines, self.engines)
+        engine, edition = engine_and_edition or select_engine(body.engines, self.engines)
         for digest in body.policies:
             policy = self._find_body(Policy, digest)
             if policy is None:
@@ -348,9 +353,9 @@ class RecordSet:
         """The record of a taxonomy or policy with this body. If there are several, the one with the smallest id."""
         return self.get(self._by_body.get((kind, digest)))
 
-    def _find_body(self, form: type[B], digest: bytes) -> B | None:
-        record = self.find_by_body_digest(KIND_OF[form], digest)
-        return record.body if has_body_type(record, form) else None
+    def _find_body(self, body_type: type[B], digest: bytes) -> B | None:
+        record = self.find_by_body_digest(KIND_BY_BODY_TYPE[body_type], digest)
+        return record.body if has_body_type(record, body_type) else None
 
     # Records
 
@@ -359,7 +364,7 @@ class RecordSet:
         records: Iterable[SignedRecord],
         source: str = "",
         *,
-        examined: bool = False,
+        already_validated: bool = False,
         verified_before: bool = False,
     ) -> AdmissionResult:
         """Verify and hold records, and then the parked records that waited for them.
@@ -392,7 +397,7 @@ class RecordSet:
                 continue
             try:
                 verified = verify_record(record, self.directory, verified_before=was_verified)
-                if not examined:
+                if not already_validated:
                     self._require_readable(verified)
                     if self._must_compile_rules(verified):
                         validate_policy_rules(verified)
@@ -403,8 +408,8 @@ class RecordSet:
             admitted.append(verified)
             if isinstance(verified.body, NodeCertificate | Credential):
                 self.directory.add_certified_key(verified)
-                for unparked, its_sender in self._parking.pop_for_authority(verified.id):
-                    queue.append((unparked, its_sender, False))  # Its signature is always verified.
+                for unparked, original_sender in self._parking.pop_for_authority(verified.id):
+                    queue.append((unparked, original_sender, False))  # Its signature is always verified.
         admitted_ids = {record.id for record in admitted}
         still_parked = tuple(record for record in parked if record.id not in admitted_ids)
         return AdmissionResult(tuple(admitted), still_parked, tuple(rejected))
@@ -424,23 +429,25 @@ class RecordSet:
         Most of them are read when a query needs them. Kinds of which there are few are read now.
         """
         unread = self.state.unread
-        briefs = {record_id: read_brief(header) for record_id, header in headers}
+        briefs = {record_id: decode_header_summary(header) for record_id, header in headers}
         for record_id, brief in briefs.items():
             if brief.kind != "epoch":
                 unread.add(record_id, brief)
         for record_id, brief in briefs.items():
-            if brief.kind in TAKING_BACK and not all(subject in briefs for subject in brief.subject):
-                self.acknowledged.add_pending(record_id)
+            if brief.kind in REVOKING_KINDS and not all(subject in briefs for subject in brief.subject):
+                self.acknowledgments.add_pending(record_id)
         self._read_stored(
             unread.pop_with_authorities(
-                record_id for record_id, brief in briefs.items() if brief.kind not in _READ_LATER
+                record_id for record_id, brief in briefs.items() if brief.kind not in _LAZY_KINDS
             )
         )
 
     def _read_stored(self, ids: Iterable[bytes]) -> None:
         stored = (self._load(record_id) for record_id in ids) if self._load is not None else ()
         records = (record for record in stored if record is not None)
-        self.acknowledged.discard_pending(self.admit(records, examined=True, verified_before=True).admitted)
+        self.acknowledgments.discard_pending(
+            self.admit(records, already_validated=True, verified_before=True).admitted
+        )
 
     def add_verified(self, verified: AnyRecord) -> None:
         """Hold a record of the execution log that was verified under this directory already."""
@@ -452,7 +459,7 @@ class RecordSet:
 
         Any member can publish a policy. It binds nobody, and is not compiled, until an epoch names it.
         """
-        if not self._examines:
+        if not self._validates:
             return False
         if not isinstance(record.body, Policy):
             return True
@@ -466,13 +473,13 @@ class RecordSet:
             DecodeError: the record is larger than the epoch's engines can read, or has a rule that they do not know.
         """
         size = len(record.record.body_bytes or b"")
-        overrun = find_limit_violation(record.body, self.edition, size) if self._examines else None
+        overrun = find_limit_violation(record.body, self.edition, size) if self._validates else None
         if overrun is not None:
             raise DecodeError(
                 f"the record exceeds a limit of the coalition's policy evaluation engines: `{overrun.what}`"
-                f" is {overrun.count}, but the epoch's engines support at most {overrun.most}"
+                f" is {overrun.count}, but the epoch's engines support at most {overrun.limit}"
             )
-        rules = record.body.rules if self._examines and isinstance(record.body, OwnerPolicy) else ""
+        rules = record.body.rules if self._validates and isinstance(record.body, OwnerPolicy) else ""
         if rule := describe_unsupported_rule(rules, self.edition):
             raise DecodeError(f"unsupported policy feature: {rule}, which the epoch's engines do not support")
 
@@ -498,25 +505,25 @@ class RecordSet:
         else:
             self._execution.add(verified)
             for subject in header.subject:
-                self._about.setdefault(subject, set()).add(verified.id)
+                self._ids_by_subject.setdefault(subject, set()).add(verified.id)
             if self._load is not None:
                 # Old records may leave memory only if they can be loaded again.
                 while (oldest := self._execution.evict_oldest()) is not None:
                     self._remove_from_indexes(oldest)
-        if self._examines:
+        if self._validates:
             self._index_and_find_contradictions(verified)
         if header.kind in ("prepare", "commit"):
             self.ballots.add(verified)
         if header.kind == "comment":
             for subject in header.subject:
-                remarks = self._comment_ids.setdefault((subject, verified.member), [])
-                insort(remarks, verified.id)
-                del remarks[REMARKS_MAX:]
+                comment_ids = self._comment_ids.setdefault((subject, verified.member), [])
+                insort(comment_ids, verified.id)
+                del comment_ids[COMMENTS_PER_MEMBER_MAX:]
         if isinstance(verified.body, Voucher):
             statement = verified.body.statement
             entry = VoucherEntry(statement.not_after, len(statement.onward), verified.id)
             entries = {*self.vouchers.get(verified.member, ()), entry}
-            self.vouchers[verified.member] = sorted(entries)[-VOUCHERS_HELD_MAX:]
+            self.vouchers[verified.member] = sorted(entries)[-INDEXED_VOUCHERS_MAX:]
         if header.kind in ("taxonomy", "policy"):
             body_key = (header.kind, header.body.digest)
             self._by_body[body_key] = min(self._by_body.get(body_key, verified.id), verified.id)
@@ -533,11 +540,11 @@ class RecordSet:
         if slot is not None:
             self._slots.pop(slot, None)
         for subject in record.header.subject:
-            self._permits_read.pop(subject, None)
-            record_ids = self._about.get(subject, set())
+            self._loaded_permits.pop(subject, None)
+            record_ids = self._ids_by_subject.get(subject, set())
             record_ids.discard(record.id)
             if not record_ids:
-                self._about.pop(subject, None)
+                self._ids_by_subject.pop(subject, None)
 
     def _index_and_find_contradictions(self, verified: AnyRecord) -> None:
         """Index a record, and note its contradictions for a later proof of misbehaviour. The record stays held.
@@ -550,7 +557,7 @@ class RecordSet:
             # A digest takes less memory than the names and ids in a round.
             digest = sha256(encode(list(round_)))
             self._record_contradiction(verified, self._rounds.setdefault(digest, verified.id))
-            if len(self._rounds) > ROUNDS_HELD_MAX:
+            if len(self._rounds) > TRACKED_ROUNDS_MAX:
                 self._rounds.popitem(last=False)
         slot = get_version_slot(verified)
         if slot is not None:
@@ -560,13 +567,13 @@ class RecordSet:
             self._record_contradiction(verified, max(version_ids))
         self.launches.add(verified)
         if has_body_type(verified, MisbehaviorProof):
-            self.accused.add(verified, self.directory)
-        self.acknowledged.add(verified)
-        self._news.add(verified)
+            self.accusations.add(verified, self.directory)
+        self.acknowledgments.add(verified)
+        self._new_records.add(verified)
 
     def drain_new_records(self) -> NewRecordIndex:
         """The records that were held since the last call."""
-        news, self._news = self._news, NewRecordIndex()
+        news, self._new_records = self._new_records, NewRecordIndex()
         return news
 
     def _record_contradiction(self, verified: AnyRecord, other: bytes) -> None:
@@ -575,7 +582,7 @@ class RecordSet:
             self.queue_contradiction(verified.member, pair)
 
     def queue_contradiction(self, member: str, pair: tuple[bytes, bytes]) -> None:
-        """Keep a contradiction for the next call of `take_contradictions`.
+        """Keep a contradiction for the next call of `drain_contradictions`.
 
         The newest `CONTRADICTIONS_MAX` of each member are kept, so no member crowds out the others.
         """
@@ -595,17 +602,21 @@ class RecordSet:
             for pair in pairs[member]
             if not self._has_contradiction_proof(pair)
         )
-        record_pairs = [(self.get(one), self.get(other)) for one, other in unproved]
-        return tuple((one, other) for one, other in record_pairs if one is not None and other is not None)
+        record_pairs = [(self.get(first), self.get(other)) for first, other in unproved]
+        return tuple(
+            (first, other) for first, other in record_pairs if first is not None and other is not None
+        )
 
     def _has_contradiction_proof(self, pair: tuple[bytes, bytes]) -> bool:
         proofs = filter_by_body_type(MisbehaviorProof, self.state.find_adverse_records(pair))
-        return any(proof.body.rule in RULES and proof.header.subject == pair for proof in proofs)
+        return any(
+            proof.body.rule in CONTRADICTION_RULES and proof.header.subject == pair for proof in proofs
+        )
 
     def find_double_voters(self, epoch: bytes) -> frozenset[str]:
         """Members that are shown to have cast two votes under an epoch. Their votes do not count towards a quorum."""
         state = next((state for state in reversed(self._epochs) if state.id == epoch), None)
-        return self.accused.find_double_voters(state) if state is not None else frozenset()
+        return self.accusations.find_double_voters(state) if state is not None else frozenset()
 
     def get_committed_version_ids(self, slot: VersionSlot) -> frozenset[bytes]:
         """Ids of the promoted actuations of a slot that are held or stored."""
@@ -620,7 +631,7 @@ class RecordSet:
         return self.state.find_adverse_records(subjects, self._find_authorized_revokers)
 
     def list_comments(self, subject: bytes) -> list[VerifiedRecord[Comment]]:
-        """The members' comments on a record, in the order of their ids: the first `REMARKS_MAX` of each member."""
+        """The members' comments on a record, in the order of their ids: the first `COMMENTS_PER_MEMBER_MAX` of each member."""
         by_member = (self._comment_ids.get((subject, member), ()) for member in self.epoch.members)
         return filter_by_body_type(
             Comment, map(self.peek, sorted(comment for ids in by_member for comment in ids))
@@ -640,8 +651,10 @@ class RecordSet:
     @overload
     def get(self, record_id: bytes | None) -> AnyRecord | None: ...
     @overload
-    def get(self, record_id: bytes | None, form: type[B]) -> VerifiedRecord[B] | None: ...
-    def get(self, record_id: bytes | None, form: type[CanonicalStruct] = CanonicalStruct) -> AnyRecord | None:
+    def get(self, record_id: bytes | None, body_type: type[B]) -> VerifiedRecord[B] | None: ...
+    def get(
+        self, record_id: bytes | None, body_type: type[CanonicalStruct] = CanonicalStruct
+    ) -> AnyRecord | None:
         """A record that is held. If it is not in memory, it is loaded and verified again.
 
         Args:
@@ -657,15 +670,15 @@ class RecordSet:
             if stored is not None and stored.header.kind != "epoch":
                 self.admit([stored])
                 record = self.peek(record_id)
-        return record if has_body_type(record, form) else None
+        return record if has_body_type(record, body_type) else None
 
-    def get_all(self, ids: Iterable[bytes | None], form: type[B]) -> list[VerifiedRecord[B]]:
+    def get_all(self, ids: Iterable[bytes | None], body_type: type[B]) -> list[VerifiedRecord[B]]:
         """The held records with these ids whose bodies have this form, in the order of `ids`."""
-        return filter_by_body_type(form, map(self.get, ids))
+        return filter_by_body_type(body_type, map(self.get, ids))
 
-    def list_by_type(self, form: type[B]) -> list[VerifiedRecord[B]]:
+    def list_by_type(self, body_type: type[B]) -> list[VerifiedRecord[B]]:
         """The governance records of one kind, in the order of their ids."""
-        return cast("list[VerifiedRecord[B]]", self.state.list_by_kind(KIND_OF[form]))
+        return cast("list[VerifiedRecord[B]]", self.state.list_by_kind(KIND_BY_BODY_TYPE[body_type]))
 
     def find_conflicting_versions(self, record: AnyRecord) -> tuple[AnyRecord, ...]:
         """Other promoted actuations of the same slot, held or stored. If there is one, neither counts as lineage."""
@@ -689,7 +702,7 @@ class RecordSet:
         if version_ids is None:
             stored = self._load_slot(slot) if self._load_slot is not None else ()
             version_ids = self._slots[slot] = {record.id for record in stored}
-            while len(self._slots) > SLOTS_HELD_MAX and self._load_slot is not None:
+            while len(self._slots) > CACHED_SLOTS_MAX and self._load_slot is not None:
                 self._slots.popitem(last=False)
         while len(version_ids) > SLOT_RIVALS_MAX:
             version_ids.remove(max(version_ids))
@@ -701,22 +714,22 @@ class RecordSet:
         The store is read once per permit, because new records are admitted here when they are written. That matters for
         a permit with many partitions, each of which has its own start.
         """
-        if permit not in self._permits_read:
-            self._permits_read[permit] = None
-            while len(self._permits_read) > PERMITS_READ_MAX:
-                self._permits_read.popitem(last=False)
+        if permit not in self._loaded_permits:
+            self._loaded_permits[permit] = None
+            while len(self._loaded_permits) > LOADED_PERMITS_MAX:
+                self._loaded_permits.popitem(last=False)
             return self.list_by_subject(permit)
-        self._permits_read.move_to_end(permit)
+        self._loaded_permits.move_to_end(permit)
         return self._list_indexed_by_subject(permit)
 
     def list_by_subject(self, subject: bytes) -> tuple[AnyRecord, ...]:
         """Held records of the execution log that name a subject, in the order of their ids.
 
-        Use `adverse_about` for records that count against the subject.
+        Use `list_adverse_records` for records that count against the subject.
         """
         if self._load_about is not None:
             self.admit(self._load_about(subject))
         return self._list_indexed_by_subject(subject)
 
     def _list_indexed_by_subject(self, subject: bytes) -> tuple[AnyRecord, ...]:
-        return tuple(self.get_all(sorted(self._about.get(subject, ())), CanonicalStruct))
+        return tuple(self.get_all(sorted(self._ids_by_subject.get(subject, ())), CanonicalStruct))

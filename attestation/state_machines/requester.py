@@ -40,8 +40,8 @@ from comity.attestation.state_machines.evaluation_context import (
 )
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.tracked_intent import (
-    ENDED,
-    UNDECIDED,
+    FINAL_STATUSES,
+    UNDECIDED_STATUSES,
     IntentStatus,
     TrackedIntent,
     compute_retry_backoff,
@@ -61,40 +61,40 @@ from comity.protocol.bodies.outcome import OutcomeKind, merge_reasons
 from comity.protocol.decision_inputs.record_dependencies import collect_lineage
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.limits import (
-    ASK_AGE_S_MAX,
-    ASK_AHEAD_S,
-    ASK_BACKOFF_S_MAX,
-    ASK_PAST_S,
-    ASKS_PER_INTENT_MAX,
     FRAME_BYTES_MAX,
     START_MARGIN_S,
+    VOTE_REQUEST_AGE_S_MAX,
+    VOTE_REQUEST_AHEAD_S,
+    VOTE_REQUEST_BACKOFF_S_MAX,
+    VOTE_REQUEST_PAST_S,
+    VOTE_REQUESTS_PER_INTENT_MAX,
 )
 from comity.protocol.serialization.body_decoding import B
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import VerifiedRecord
 
-NEWS_GAP_S: Final = 1.0
+MIN_REQUEST_INTERVAL_S: Final = 1.0
 """Least time between two asks of one intent when news arrives: t is a whole second and never used twice."""
 
 EVIDENCE_WAIT_S: Final = 30.0
 """How long the first ask waits for a device or for vouchers. Otherwise the intent could be permitted without them."""
 
-BETTER_VOTES_S: Final = 3 * VOTES_WAIT_S
+REPLACEMENT_VOTES_WAIT_S: Final = 3 * VOTES_WAIT_S
 """How long silent members are asked again if a permit would need a contradicted vote. One lost message is common."""
 
-HURRIES_MAX: Final = 5
+FAST_RETRIES_MAX: Final = 5
 """Asks of one intent that come early because a member says that it is starting, or lacks a part of the lineage.
 
 A liar could always say so."""
-RETURNS_MAX: Final = 3
+RECONNECT_RETRIES_MAX: Final = 3
 """Asks of one intent that come early because a certain member is back.
 
 A liar can leave and return as it likes, and the number of asks is limited. With 13 members, four of them liars, these
 are 12 of 50 asks."""
-OVER_KEPT_MAX: Final = 64
+CACHED_FINISHED_INTENTS_MAX: Final = 64
 """Finished intents that stay in memory: the last ones that were used. Others are loaded when they are needed."""
 
-_BRIEF_DECLINES: Final = frozenset({"epoch_changing", "epoch_other", "starting"})
+_TRANSIENT_DECLINE_CODES: Final = frozenset({"epoch_changing", "epoch_other", "starting"})
 """Codes of members that vote again after a few seconds."""
 
 
@@ -113,10 +113,10 @@ class IntentFiled:
     intent: SignedRecord
     offered: tuple[SignedRecord, ...] = ()
     after: int = 0
-    asks: int = 0
+    request_count: int = 0
     together: bool = False
-    attests: bool = False
-    collects: bool = False
+    expects_evidence: bool = False
+    expects_vouchers: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +125,7 @@ class EvidenceArrived:
 
     intent: bytes
     attestation: SignedRecord
-    asks: bool
+    force_request: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,7 +210,7 @@ class SendVoteRequest:
 @dataclass(frozen=True, slots=True)
 class StatusChanged:
     intent: bytes
-    standing: IntentStatus
+    status: IntentStatus
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,27 +240,27 @@ class Requester:
         started: int,
         load: Callable[[bytes], TrackedIntent | None] | None = None,
     ) -> None:
-        self._author = author
-        self._holdings = holdings
+        self._identity = author
+        self._record_set = holdings
         self._started = started
         self._load = load
-        self._under_way: dict[bytes, TrackedIntent] = {}
+        self._active: dict[bytes, TrackedIntent] = {}
         self._finished: OrderedDict[bytes, TrackedIntent] = OrderedDict()
-        self._by_ask: dict[bytes, bytes] = {}
+        self._intent_by_request: dict[bytes, bytes] = {}
         self._turn = 0
 
-    def update_certificate(self, author: SigningIdentity) -> None:
+    def update_certificate(self, identity: SigningIdentity) -> None:
         """Go on with the same key, under a new certificate."""
-        self._author = author
+        self._identity = identity
 
     def adjust_for_clock_rollback(self, now: int) -> None:
         """If the clock was set back to before the start of this process, go on as after a start at this time."""
-        if now + ASK_PAST_S < self._started:
+        if now + VOTE_REQUEST_PAST_S < self._started:
             self._started = now
 
     def peek(self, intent: bytes) -> TrackedIntent | None:
         """The state of an intent if it is in memory. Intents that are under way are always in memory."""
-        return self._under_way.get(intent) or self._finished.get(intent)
+        return self._active.get(intent) or self._finished.get(intent)
 
     def get_tracked_intent(self, intent: bytes) -> TrackedIntent | None:
         """The state of an intent of this node. If the intent is not in memory, it is loaded from the store."""
@@ -273,23 +273,23 @@ class Requester:
 
     def list_active_intents(self) -> tuple[TrackedIntent, ...]:
         """The intents that news or time may change, in the order of their ids."""
-        return tuple(self._under_way[intent_id] for intent_id in sorted(self._under_way))
+        return tuple(self._active[intent_id] for intent_id in sorted(self._active))
 
     def list_tracked_intents(self) -> tuple[TrackedIntent, ...]:
         """The intents in memory: all that are under way, and the finished ones that were used last."""
-        in_memory = {**self._finished, **self._under_way}
+        in_memory = {**self._finished, **self._active}
         return tuple(in_memory[intent_id] for intent_id in sorted(in_memory))
 
     def _cache_intent(self, tracked: TrackedIntent) -> None:
         intent = tracked.intent.id
         if tracked.is_active():
             self._finished.pop(intent, None)
-            self._under_way[intent] = tracked
+            self._active[intent] = tracked
             return
-        self._under_way.pop(intent, None)
+        self._active.pop(intent, None)
         self._finished[intent] = tracked
         self._finished.move_to_end(intent)
-        while len(self._finished) > OVER_KEPT_MAX and self._load is not None:
+        while len(self._finished) > CACHED_FINISHED_INTENTS_MAX and self._load is not None:
             self._finished.popitem(last=False)
 
     def handle(self, now: float, event: Event) -> tuple[Effect, ...]:
@@ -319,99 +319,106 @@ class Requester:
 
         The ask waits up to `EVIDENCE_WAIT_S` for announced evidence or vouchers. A rejected record raises its error.
         """
-        admission = self._holdings.admit((*event.offered, event.intent))
+        admission = self._record_set.admit((*event.offered, event.intent))
         if admission.rejected:
             _, error = admission.rejected[0]
             raise error
-        intent = self._holdings.get(event.intent.id, Intent)
+        intent = self._record_set.get(event.intent.id, Intent)
         if intent is None:
             raise LocalProtocolError("an intent created by this node failed verification")
         known = self.get_tracked_intent(intent.id)
         if known is not None:
-            return (StatusChanged(intent.id, known.standing),)
-        verified_offers = (self._holdings.get(record.id) for record in event.offered)
+            return (StatusChanged(intent.id, known.status),)
+        verified_offers = (self._record_set.get(record.id) for record in event.offered)
         offered = tuple(record for record in verified_offers if record is not None)
         tracked = TrackedIntent(
             intent=intent,
             offered=offered,
             after=event.after,
             together=event.together,
-            asks=event.asks,
-            backoff=compute_retry_backoff(event.asks),
+            request_count=event.request_count,
+            backoff=compute_retry_backoff(event.request_count),
         )
         self._cache_intent(tracked)
         admitted = (verified.record for verified in admission.admitted)
         unparked = (record for record in admitted if record not in event.offered and record.id != intent.id)
         stored = StoreOwnRecords((*event.offered, *unparked, event.intent))
-        if event.asks:
+        if event.request_count:
             # The process is starting and sends nothing yet. The wait for votes begins when the ask can be sent.
-            tracked.standing, tracked.ask_next = "held", now
+            tracked.status, tracked.next_request_at = "held", now
             return (stored, WakeAt(now))
-        if event.attests or event.collects:
-            tracked.collects = not event.attests
-            tracked.standing, tracked.ask_next = "held", now + EVIDENCE_WAIT_S
-            return (stored, WakeAt(tracked.ask_next))
+        if event.expects_evidence or event.expects_vouchers:
+            tracked.awaits_vouchers = not event.expects_evidence
+            tracked.status, tracked.next_request_at = "held", now + EVIDENCE_WAIT_S
+            return (stored, WakeAt(tracked.next_request_at))
         return (stored, *self._request_votes(now, tracked))
 
     def _handle_new_evidence(self, now: float, event: EvidenceArrived) -> tuple[Effect, ...]:
         """Replace an intent's evidence. Ask again if the event demands it, or a waiting intent's judgement changes."""
         tracked = self.get_tracked_intent(event.intent)
-        if tracked is None or tracked.standing in ENDED:
+        if tracked is None or tracked.status in FINAL_STATUSES:
             return ()
-        self._holdings.admit((event.attestation,))
-        evidence = self._holdings.get(event.attestation.id)
+        self._record_set.admit((event.attestation,))
+        evidence = self._record_set.get(event.attestation.id)
         if evidence is None:
             raise LocalProtocolError("evidence created by this node failed verification")
         other_offers = (record for record in tracked.offered if record.header.kind != "attestation")
         tracked.offered = (*other_offers, evidence)
-        if tracked.standing == "asking" and not event.asks:
+        if tracked.status == "asking" and not event.force_request:
             # A set, even an empty one, marks news to look at when the open ask is over.
-            tracked.meanwhile = tracked.meanwhile or set()
+            tracked.newly_reachable = tracked.newly_reachable or set()
         stored = StoreOwnRecords((event.attestation,))
-        must_ask = event.asks or (tracked.is_waiting() and self._has_evaluation_changed(now, tracked))
-        return (stored, *self._request_votes(now, tracked)) if must_ask else (stored,)
+        must_request = event.force_request or (
+            tracked.is_waiting() and self._has_evaluation_changed(now, tracked)
+        )
+        return (stored, *self._request_votes(now, tracked)) if must_request else (stored,)
 
     def _request_votes(self, now: float, tracked: TrackedIntent) -> tuple[Effect, ...]:
         """Send all members an ask with a new t. Hold the intent instead while that t is too far ahead of the clock.
 
         The intent expires if it is too old or has used up its asks.
         """
-        if tracked.asks >= ASKS_PER_INTENT_MAX or tracked.is_too_old(now):
+        if tracked.request_count >= VOTE_REQUESTS_PER_INTENT_MAX or tracked.is_too_old(now):
             return self._expire(tracked)
         last_t = max(tracked.ask.body.t if tracked.ask is not None else 0, tracked.after)
         # No vote on a t before the epoch counts.
-        epoch_start = self._holdings.epoch.body.started
+        epoch_start = self._record_set.epoch.body.started
         t = max(int(now), last_t + 1, self._started + START_MARGIN_S + 1, epoch_start)
-        if t > now + ASK_AHEAD_S - 1:
-            tracked.standing = "held"
-            tracked.ask_next = float(t - ASK_AHEAD_S + 1)
+        if t > now + VOTE_REQUEST_AHEAD_S - 1:
+            tracked.status = "held"
+            tracked.next_request_at = float(t - VOTE_REQUEST_AHEAD_S + 1)
             self._cache_intent(tracked)
-            return (WakeAt(tracked.ask_next),)
-        relied = gather_supporting_records(tracked.intent, self._holdings, t, tracked.offered)
-        epoch = self._holdings.epoch
-        ask = self._sign_intent_record(tracked, relied.build_vote_request(tracked.intent.id, epoch, t), t)
-        self._holdings.add_verified(ask)
-        tracked.attached = select_attached_records(tracked.intent, relied.to_dict())
+            return (WakeAt(tracked.next_request_at),)
+        request_records = gather_supporting_records(tracked.intent, self._record_set, t, tracked.offered)
+        epoch = self._record_set.epoch
+        vote_request = self._sign_intent_record(
+            tracked, request_records.build_vote_request(tracked.intent.id, epoch, t), t
+        )
+        self._record_set.add_verified(vote_request)
+        tracked.attached = select_attached_records(tracked.intent, request_records.to_dict())
         if tracked.ask is not None:
-            self._by_ask.pop(tracked.ask.id, None)
-        tracked.ask, tracked.considered = ask, self._collect_relevant_record_ids(tracked, relied)
+            self._intent_by_request.pop(tracked.ask.id, None)
+        tracked.ask, tracked.considered = (
+            vote_request,
+            self._collect_relevant_record_ids(tracked, request_records),
+        )
         tracked.votes, tracked.declined, tracked.resent = {}, {}, {}
-        tracked.meanwhile = None
-        tracked.asks += 1
-        tracked.asked_at, tracked.waits_until = now, now + compute_vote_timeout_s(tracked.attached)
-        tracked.ask_next = None
-        tracked.standing = "asking"
+        tracked.newly_reachable = None
+        tracked.request_count += 1
+        tracked.requested_at, tracked.waits_until = now, now + compute_vote_timeout_s(tracked.attached)
+        tracked.next_request_at = None
+        tracked.status = "asking"
         self._cache_intent(tracked)
-        self._by_ask[ask.id] = tracked.intent.id
+        self._intent_by_request[vote_request.id] = tracked.intent.id
         return (
-            StoreOwnRecords((ask.record,)),
-            SendVoteRequest(ask.record, tracked.attached, tuple(sorted(epoch.members))),
+            StoreOwnRecords((vote_request.record,)),
+            SendVoteRequest(vote_request.record, tracked.attached, tuple(sorted(epoch.members))),
             WakeAt(tracked.waits_until),
         )
 
-    def _find_intent_for_request(self, ask: bytes) -> TrackedIntent | None:
-        intent = self._by_ask.get(ask)
-        return self._under_way.get(intent) if intent is not None else None
+    def _find_intent_for_request(self, vote_request_id: bytes) -> TrackedIntent | None:
+        intent = self._intent_by_request.get(vote_request_id)
+        return self._active.get(intent) if intent is not None else None
 
     def _count_vote(self, now: float, event: VoteArrived) -> tuple[Effect, ...]:
         """Count a member's first valid vote on an open ask. A vote that verifies but cannot count is an abstention.
@@ -419,16 +426,16 @@ class Requester:
         The intent is then settled if the votes so far decide it, or all members have answered.
         """
         tracked = self._find_intent_for_request(event.ask)
-        if tracked is None or tracked.standing != "asking" or tracked.ask is None:
+        if tracked is None or tracked.status != "asking" or tracked.ask is None:
             return ()
         if event.vote.header.kind != "vote":
             # A record of another kind would be held but not stored, and then ignored when another peer sends it.
             return ()
-        self._holdings.admit((event.vote,))
-        vote = self._holdings.get(event.vote.id, Vote)
+        self._record_set.admit((event.vote,))
+        vote = self._record_set.get(event.vote.id, Vote)
         if vote is None:
             return ()
-        if select_countable_votes((vote,), tracked.ask, tracked.intent, self._holdings.epoch):
+        if select_countable_votes((vote,), tracked.ask, tracked.intent, self._record_set.epoch):
             tracked.votes.setdefault(vote.member, vote)
         else:
             tracked.declined.setdefault(vote.member, "vote_wrong")
@@ -437,30 +444,33 @@ class Requester:
     def _handle_abstention(self, now: float, event: VoterAbstained) -> tuple[Effect, ...]:
         """Send a declining member the records that it lacks. If none are left to send, the decline is its answer."""
         tracked = self._find_intent_for_request(event.ask)
-        if tracked is None or tracked.standing != "asking" or tracked.ask is None:
+        if tracked is None or tracked.status != "asking" or tracked.ask is None:
             return ()
         sent = tracked.resent.setdefault(event.member, set())
         unsent = (record_id for record_id in event.missing if record_id not in sent)
-        wanted, _ = collect_lineage(unsent, self._holdings.get)
-        if not wanted:
+        available, _ = collect_lineage(unsent, self._record_set.get)
+        if not available:
             tracked.declined[event.member] = event.code
             return self._try_to_decide(now, tracked)
         # Send the same ask, with the same t, together with the records that the voter lacks.
         first_attached = () if sent else tracked.attached
-        lacked = select_records_within_size(
-            FRAME_BYTES_MAX // 2, (wanted[record_id].record for record_id in sorted(wanted))
+        to_send = select_records_within_size(
+            FRAME_BYTES_MAX // 2, (available[record_id].record for record_id in sorted(available))
         )
-        sent.update(record.id for record in lacked)
-        attached = tuple({record.id: record for record in (*first_attached, *lacked)}.values())
+        sent.update(record.id for record in to_send)
+        attached = tuple({record.id: record for record in (*first_attached, *to_send)}.values())
         resend = SendVoteRequest(tracked.ask.record, attached, (event.member,))
         # The wait for votes starts again, within the time in which members vote on this t: the voter may lack more
         # records than it can name or one frame can hold.
-        until = min(now + compute_vote_timeout_s(attached), tracked.asked_at + ASK_PAST_S - ASK_AHEAD_S)
+        until = min(
+            now + compute_vote_timeout_s(attached),
+            tracked.requested_at + VOTE_REQUEST_PAST_S - VOTE_REQUEST_AHEAD_S,
+        )
         tracked.waits_until = max(tracked.waits_until, until)
         return (resend, WakeAt(tracked.waits_until))
 
     def _try_to_decide(
-        self, now: float, tracked: TrackedIntent, *, waited: bool = False
+        self, now: float, tracked: TrackedIntent, *, timed_out: bool = False
     ) -> tuple[Effect, ...]:
         """Settle an intent when no better result is possible, all members have answered, or the wait is over.
 
@@ -473,21 +483,23 @@ class Requester:
         """
         if tracked.ask is None:
             return ()
-        epoch = self._holdings.epoch
+        epoch = self._record_set.epoch
         votes = tuple(tracked.votes.values())
-        answered = set(tracked.votes) | set(tracked.declined)
-        is_final = waited or answered >= set(epoch.members)
+        responded = set(tracked.votes) | set(tracked.declined)
+        is_final = timed_out or responded >= set(epoch.members)
         if len(votes) < epoch.quorum and not is_final:
             return ()
-        discounted = self._holdings.find_double_voters(epoch.id)
-        result = tally_votes(votes, tracked.ask, tracked.intent, epoch, discounted)
+        double_voters = self._record_set.find_double_voters(epoch.id)
+        result = tally_votes(votes, tracked.ask, tracked.intent, epoch, double_voters)
         if isinstance(result, PermitTally) and tracked.together:
             result = (
-                find_pending_needs(result, votes, tracked.ask, tracked.intent, epoch, discounted) or result
+                find_pending_needs(result, votes, tracked.ask, tracked.intent, epoch, double_voters) or result
             )
         if isinstance(result, PermitTally):
-            silent = frozenset(epoch.members) - answered
-            return self._issue_permit_or_wait(now, tracked, result, silent, discounted, is_final=is_final)
+            pending_voters = frozenset(epoch.members) - responded
+            return self._issue_permit_or_wait(
+                now, tracked, result, pending_voters, double_voters, is_final=is_final
+            )
         if isinstance(result, RefusalTally):
             return self._issue_refusal(tracked, result)
         if not is_final:
@@ -499,48 +511,48 @@ class Requester:
         now: float,
         tracked: TrackedIntent,
         permitted: PermitTally,
-        silent: frozenset[str],
-        discounted: frozenset[str],
+        pending_voters: frozenset[str],
+        double_voters: frozenset[str],
         *,
         is_final: bool,
     ) -> tuple[Effect, ...]:
         """Sign the permit, or wait briefly if a silent member could replace a contradicted vote or widen the claims.
 
         A contradicted vote may be a lie: it differs from a group that must include an honest member. After the wait or
-        all answers (`is_final`), only such a vote delays the permit, while silent members get `BETTER_VOTES_S` to vote.
+        all answers (`is_final`), only such a vote delays the permit, while silent members get `REPLACEMENT_VOTES_WAIT_S` to vote.
         """
-        ask, epoch, votes = (
+        vote_request, epoch, votes = (
             tracked.require_last_vote_request(),
-            self._holdings.epoch,
+            self._record_set.epoch,
             tuple(tracked.votes.values()),
         )
         suspects = find_contradicted_voters(votes, epoch)
         has_suspect_vote = any(vote.member in suspects for vote in permitted.votes)
         if has_suspect_vote:
             # A false vote does no harm to a claim. But no bundle with it can be judged again.
-            honest = tally_votes(votes, ask, tracked.intent, epoch, discounted | suspects)
+            honest = tally_votes(votes, vote_request, tracked.intent, epoch, double_voters | suspects)
             if isinstance(honest, PermitTally) and honest.claims == permitted.claims:
                 permitted = honest
             elif not is_final:
                 return ()
-            elif silent and now < tracked.asked_at + BETTER_VOTES_S:
+            elif pending_voters and now < tracked.requested_at + REPLACEMENT_VOTES_WAIT_S:
                 tracked.waits_until = now + compute_vote_timeout_s(tracked.attached)
-                resend = SendVoteRequest(ask.record, tracked.attached, tuple(sorted(silent)))
+                resend = SendVoteRequest(vote_request.record, tracked.attached, tuple(sorted(pending_voters)))
                 return (resend, WakeAt(tracked.waits_until))
         if not is_final and can_permit_improve(
-            permitted, votes, ask, tracked.intent, epoch, silent, discounted
+            permitted, votes, vote_request, tracked.intent, epoch, pending_voters, double_voters
         ):
             return ()
         return self._issue_permit(tracked, permitted)
 
     def _issue_permit(self, tracked: TrackedIntent, permitted: PermitTally) -> tuple[Effect, ...]:
-        ask = tracked.require_last_vote_request()
-        epoch = self._holdings.epoch
+        vote_request = tracked.require_last_vote_request()
+        epoch = self._record_set.epoch
         body = Permit(
             salt=NO_SALT,
             intent=tracked.intent.id,
-            ask=ask.id,
-            t=ask.body.t,
+            ask=vote_request.id,
+            t=vote_request.body.t,
             scope=epoch.coalition,
             epoch=epoch.id,
             claims=permitted.claims,
@@ -548,9 +560,9 @@ class Requester:
             expires=permitted.expires,
         )
         tracked.permit = self._sign_intent_record(tracked, body, body.t)
-        self._holdings.add_verified(tracked.permit)
-        judgements = (judgement for vote in permitted.votes for judgement in vote.body.judgements)
-        causes = (cause for judgement in judgements for cause in judgement.outcome.causes)
+        self._record_set.add_verified(tracked.permit)
+        evaluations = (evaluation for vote in permitted.votes for evaluation in vote.body.judgements)
+        causes = (cause for evaluation in evaluations for cause in evaluation.outcome.causes)
         tracked.causes = merge_reasons(tuple(causes))
         tracked.needs = ()
         stored = (*tracked.list_signed_votes(), tracked.permit.record)
@@ -563,31 +575,31 @@ class Requester:
             return ()
         body = msgspec.structs.replace(tracked.permit.body, salt=NO_SALT, claims=event.claims)
         tracked.permit = self._sign_intent_record(tracked, body, tracked.permit.header.at + 1)
-        self._holdings.add_verified(tracked.permit)
+        self._record_set.add_verified(tracked.permit)
         return (StoreOwnRecords((tracked.permit.record,)),)
 
     def _issue_refusal(self, tracked: TrackedIntent, refused: RefusalTally) -> tuple[Effect, ...]:
-        ask = tracked.require_last_vote_request()
-        epoch = self._holdings.epoch
+        vote_request = tracked.require_last_vote_request()
+        epoch = self._record_set.epoch
         body = Refusal(
             salt=NO_SALT,
             intent=tracked.intent.id,
-            ask=ask.id,
-            t=ask.body.t,
+            ask=vote_request.id,
+            t=vote_request.body.t,
             scope=epoch.coalition,
             epoch=epoch.id,
             votes=tuple(sorted(vote.id for vote in refused.votes)),
         )
         tracked.refusal = self._sign_intent_record(tracked, body, body.t)
-        self._holdings.add_verified(tracked.refusal)
+        self._record_set.add_verified(tracked.refusal)
         tracked.causes, tracked.needs = refused.causes, ()
         stored = (*tracked.list_signed_votes(), tracked.refusal.record)
         return (StoreOwnRecords(stored), *self._set_status(tracked, "refused"))
 
     def _sign_intent_record(self, tracked: TrackedIntent, body: B, at: int) -> VerifiedRecord[B]:
         """Sign a record about an intent. It is not held yet."""
-        intent, directory = tracked.intent, self._holdings.directory
-        return self._author.create_verified_record(
+        intent, directory = tracked.intent, self._record_set.directory
+        return self._identity.create_verified_record(
             directory, body, at, subject=(intent.id,), realm=intent.header.realm
         )
 
@@ -597,87 +609,87 @@ class Requester:
         """Let an intent wait: `held` if fewer than a quorum voted, else `deferred`. After its last ask it expires.
 
         If a vote is missing or the own vote refuses, it is asked for again after a pause that doubles. Up to
-        `HURRIES_MAX` pauses are short, for a member that is starting, in another or a changing epoch, or was sent
+        `FAST_RETRIES_MAX` pauses are short, for a member that is starting, in another or a changing epoch, or was sent
         missing records.
         """
         tracked.causes, tracked.needs = undecided.causes, undecided.needs
-        if tracked.asks >= ASKS_PER_INTENT_MAX:
+        if tracked.request_count >= VOTE_REQUESTS_PER_INTENT_MAX:
             # That was the last ask. Its causes and needs can still be shown.
             return self._expire(tracked)
-        standing: IntentStatus = "held" if len(undecided.votes) < quorum else "deferred"
-        lacks_votes = len(tracked.votes) < len(self._holdings.epoch.members)
+        status: IntentStatus = "held" if len(undecided.votes) < quorum else "deferred"
+        lacks_votes = len(tracked.votes) < len(self._record_set.epoch.members)
         # This ends the intent even if all members have voted and no news ever arrives.
-        timers = [WakeAt(float(tracked.intent.header.at + ASK_AGE_S_MAX + 1))]
+        timers = [WakeAt(float(tracked.intent.header.at + VOTE_REQUEST_AGE_S_MAX + 1))]
         if lacks_votes or self._is_refused_by_own_vote(tracked):
             # A member did not answer, or does not know yet why this organization refuses. So the node asks again by
             # itself. If all members answered, only news can change the result.
-            is_briefly_away = not _BRIEF_DECLINES.isdisjoint(tracked.declined.values())
-            may_vote_soon = is_briefly_away or tracked.is_waiting_on_resent_records()
-            if may_vote_soon and tracked.hurries < HURRIES_MAX:
+            has_transient_decline = not _TRANSIENT_DECLINE_CODES.isdisjoint(tracked.declined.values())
+            may_vote_soon = has_transient_decline or tracked.is_waiting_on_resent_records()
+            if may_vote_soon and tracked.fast_retries < FAST_RETRIES_MAX:
                 # The member is starting, chooses or learns the next epoch, or has received a part of the lineage. It
                 # votes on an ask that is sent a few seconds later.
-                tracked.hurries += 1
-                tracked.ask_next = now + START_MARGIN_S + 1
+                tracked.fast_retries += 1
+                tracked.next_request_at = now + START_MARGIN_S + 1
             else:
-                tracked.ask_next = now + tracked.backoff
-                tracked.backoff = min(tracked.backoff * 2, ASK_BACKOFF_S_MAX)
-            timers.append(WakeAt(tracked.ask_next))
-        settled = (*self._set_status(tracked, standing), *timers)
+                tracked.next_request_at = now + tracked.backoff
+                tracked.backoff = min(tracked.backoff * 2, VOTE_REQUEST_BACKOFF_S_MAX)
+            timers.append(WakeAt(tracked.next_request_at))
+        settled = (*self._set_status(tracked, status), *timers)
         # News is reported only once. So the news that arrived during the wait is used now.
-        if tracked.meanwhile:
-            tracked.meanwhile = tracked.meanwhile - tracked.declined.keys()
+        if tracked.newly_reachable:
+            tracked.newly_reachable = tracked.newly_reachable - tracked.declined.keys()
         return (*settled, *self._apply_updates_to_batch(now))
 
     def _is_refused_by_own_vote(self, tracked: TrackedIntent) -> bool:
-        own_vote = tracked.votes.get(self._author.member)
+        own_vote = tracked.votes.get(self._identity.member)
         return own_vote is not None and any(
-            judgement.outcome.mode == OutcomeKind.REFUSE for judgement in own_vote.body.judgements
+            evaluation.outcome.mode == OutcomeKind.REFUSE for evaluation in own_vote.body.judgements
         )
 
-    def _set_status(self, tracked: TrackedIntent, standing: IntentStatus) -> tuple[Effect, ...]:
-        tracked.standing = standing
+    def _set_status(self, tracked: TrackedIntent, status: IntentStatus) -> tuple[Effect, ...]:
+        tracked.status = status
         self._cache_intent(tracked)
         if tracked.ask is not None:
             # Votes that arrive later are ignored.
-            self._by_ask.pop(tracked.ask.id, None)
-        return (StatusChanged(tracked.intent.id, standing),)
+            self._intent_by_request.pop(tracked.ask.id, None)
+        return (StatusChanged(tracked.intent.id, status),)
 
     def _expire(self, tracked: TrackedIntent) -> tuple[Effect, ...]:
         """End an intent without a decision. The last votes are stored, so people can see what was missing."""
-        tracked.ask_next = None
+        tracked.next_request_at = None
         return (StoreOwnRecords(tracked.list_signed_votes()), *self._set_status(tracked, "expired"))
 
     def _handle_updates(self, now: float, members: Iterable[str]) -> tuple[Effect, ...]:
         """Apply news to waiting intents, and to intents with an open ask when that ask is over."""
-        reachable, news = set(members), self._holdings.drain_new_records()
-        tracked_intents, epoch = self.list_active_intents(), self._holdings.epoch.id
+        reachable, new_records = set(members), self._record_set.drain_new_records()
+        tracked_intents, epoch = self.list_active_intents(), self._record_set.epoch.id
         self._turn += 1
         for number, tracked in enumerate(tracked_intents):
             # One intent in turn is looked at in any case: time changes what counts, too.
             in_turn = number == self._turn % len(tracked_intents)
-            is_asking = tracked.standing == "asking"
+            is_voting = tracked.status == "asking"
             if (
-                is_asking
+                is_voting
                 or reachable
                 or in_turn
-                or news.may_affect(tracked)
+                or new_records.may_affect(tracked)
                 or tracked.is_from_earlier_epoch(epoch)
             ):
-                tracked.meanwhile = reachable | (tracked.meanwhile or set())
+                tracked.newly_reachable = reachable | (tracked.newly_reachable or set())
         return self._apply_updates_to_batch(now)
 
     def _apply_updates_to_batch(self, now: float) -> tuple[Effect, ...]:
         """Apply news to one batch of the waiting intents that it concerns. The others follow in the next event."""
-        concerned = [
+        affected = [
             tracked
             for tracked in self.list_active_intents()
-            if tracked.is_waiting() and tracked.meanwhile is not None
+            if tracked.is_waiting() and tracked.newly_reachable is not None
         ]
-        batch = select_next_batch(concerned)
-        effects: list[Effect] = [WakeAt(now)] if len(batch) < len(concerned) else []
+        batch = select_next_batch(affected)
+        effects: list[Effect] = [WakeAt(now)] if len(batch) < len(affected) else []
         for tracked in batch:
-            reachable, tracked.meanwhile = tracked.meanwhile, None
-            if not tracked.asks:
+            reachable, tracked.newly_reachable = tracked.newly_reachable, None
+            if not tracked.request_count:
                 # Its first ask is due already, or waits for a device.
                 continue
             effects.extend(self._request_votes_if_changed(now, tracked, reachable or set()))
@@ -686,10 +698,10 @@ class Requester:
     def _request_votes_if_changed(
         self, now: float, tracked: TrackedIntent, reachable: set[str]
     ) -> tuple[Effect, ...]:
-        returned = self._count_reconnections(tracked, reachable)
+        has_reconnected = self._count_reconnections(tracked, reachable)
         if (
-            returned
-            or tracked.is_from_earlier_epoch(self._holdings.epoch.id)
+            has_reconnected
+            or tracked.is_from_earlier_epoch(self._record_set.epoch.id)
             or self._has_evaluation_changed(now, tracked)
         ):
             return self._schedule_vote_request(now, tracked)
@@ -697,10 +709,14 @@ class Requester:
 
     def _count_reconnections(self, tracked: TrackedIntent, reachable: set[str]) -> bool:
         """Count a return for each member that did not vote and is reachable again. Returns whether any was counted."""
-        silent = (set(self._holdings.epoch.members) - set(tracked.votes)) & reachable
-        counted = {member for member in silent if tracked.returns.get(member, 0) < RETURNS_MAX}
+        pending_voters = (set(self._record_set.epoch.members) - set(tracked.votes)) & reachable
+        counted = {
+            member
+            for member in pending_voters
+            if tracked.reconnections.get(member, 0) < RECONNECT_RETRIES_MAX
+        }
         for member in counted:
-            tracked.returns[member] = tracked.returns.get(member, 0) + 1
+            tracked.reconnections[member] = tracked.reconnections.get(member, 0) + 1
         return bool(counted)
 
     def _has_evaluation_changed(self, now: float, tracked: TrackedIntent) -> bool:
@@ -710,27 +726,35 @@ class Requester:
         the number of asks is limited. The new records are noted as considered, so they are news only once.
         Only mode, extent, obligations, needs and `live` are compared; other causes or weights alone are no change.
         """
-        relied = gather_supporting_records(tracked.intent, self._holdings, int(now), tracked.offered)
-        at_hand = self._collect_relevant_record_ids(tracked, relied)
+        request_records = gather_supporting_records(
+            tracked.intent, self._record_set, int(now), tracked.offered
+        )
+        relevant_ids = self._collect_relevant_record_ids(tracked, request_records)
         # A withdrawn statement about code is left out, so its withdrawal is not at hand. That can lift a rule.
-        absent = self._holdings.get_all(tracked.considered - at_hand, Observation)
+        absent = self._record_set.get_all(tracked.considered - relevant_ids, Observation)
         withdrawn = {record.id for record in absent if is_unexpired_code_statement(record, 0)}
-        if at_hand <= tracked.considered and not withdrawn:
+        if relevant_ids <= tracked.considered and not withdrawn:
             return False
-        tracked.considered = (tracked.considered | at_hand) - withdrawn
-        own_vote = tracked.votes.get(self._author.member)
-        governance = self._holdings.get_governance()
+        tracked.considered = (tracked.considered | relevant_ids) - withdrawn
+        own_vote = tracked.votes.get(self._identity.member)
+        governance = self._record_set.get_governance()
         if own_vote is None or governance is None:
             return True
-        ask = self._sign_intent_record(
-            tracked, relied.build_vote_request(tracked.intent.id, self._holdings.epoch, int(now)), int(now)
+        vote_request = self._sign_intent_record(
+            tracked,
+            request_records.build_vote_request(tracked.intent.id, self._record_set.epoch, int(now)),
+            int(now),
         )
-        judgement = evaluate_vote_request(
-            build_evaluation_context(governance, self._holdings, tracked.intent, ask, relied.to_dict())
+        evaluation = evaluate_vote_request(
+            build_evaluation_context(
+                governance, self._record_set, tracked.intent, vote_request, request_records.to_dict()
+            )
         )
-        if isinstance(judgement, EvaluationFault):
+        if isinstance(evaluation, EvaluationFault):
             return True
-        return extract_decisive_fields(judgement.classes) != extract_decisive_fields(own_vote.body.judgements)
+        return extract_decisive_fields(evaluation.classes) != extract_decisive_fields(
+            own_vote.body.judgements
+        )
 
     def _collect_relevant_record_ids(
         self, tracked: TrackedIntent, gathered: VoteRequestRecords
@@ -740,36 +764,38 @@ class Requester:
         Adverse records are included, because people must not be asked to approve an intent that is refused.
         This also updates `tracked.awaited`.
         """
-        relied = gathered.to_dict()
-        adverse, links = find_adverse_records({tracked.intent.id, *relied}, self._holdings)
-        tracked.awaited = gathered.awaited | links.keys()
-        return frozenset({*relied, *adverse})
+        request_records = gathered.to_dict()
+        adverse, links = find_adverse_records({tracked.intent.id, *request_records}, self._record_set)
+        tracked.watched = gathered.watched | links.keys()
+        return frozenset({*request_records, *adverse})
 
     def _schedule_vote_request(self, now: float, tracked: TrackedIntent) -> tuple[Effect, ...]:
-        earliest = tracked.asked_at + NEWS_GAP_S
+        earliest = tracked.requested_at + MIN_REQUEST_INTERVAL_S
         if now >= earliest:
             return self._request_votes(now, tracked)
-        tracked.ask_next = earliest if tracked.ask_next is None else min(tracked.ask_next, earliest)
+        tracked.next_request_at = (
+            earliest if tracked.next_request_at is None else min(tracked.next_request_at, earliest)
+        )
         self._cache_intent(tracked)
-        return (WakeAt(tracked.ask_next),)
+        return (WakeAt(tracked.next_request_at),)
 
     def _handle_revote(self, now: float, intent: bytes) -> tuple[Effect, ...]:
         tracked = self.get_tracked_intent(intent)
-        if tracked is None or tracked.standing in ("asking", *ENDED):
+        if tracked is None or tracked.status in ("asking", *FINAL_STATUSES):
             return ()
         # A permit that has lapsed must not be the answer meanwhile.
         return (
             self._request_votes(now, tracked)
-            if tracked.standing == "permitted"
+            if tracked.status == "permitted"
             else self._schedule_vote_request(now, tracked)
         )
 
     def _withdraw(self, intent: bytes) -> tuple[Effect, ...]:
         """Stop asking for an intent, and ignore votes that arrive later. A decided intent stays decided."""
-        tracked = self._under_way.get(intent)
-        if tracked is None or tracked.standing not in UNDECIDED:
+        tracked = self._active.get(intent)
+        if tracked is None or tracked.status not in UNDECIDED_STATUSES:
             return ()
-        tracked.ask_next = None
+        tracked.next_request_at = None
         tracked.needs = ()
         return (StoreOwnRecords(tracked.list_signed_votes()), *self._set_status(tracked, "withdrawn"))
 
@@ -778,11 +804,15 @@ class Requester:
         effects = list(self._apply_updates_to_batch(now))
         due: list[TrackedIntent] = []
         for tracked in self.list_active_intents():
-            if tracked.standing == "asking" and now >= tracked.waits_until:
-                effects.extend(self._try_to_decide(now, tracked, waited=True))
+            if tracked.status == "asking" and now >= tracked.waits_until:
+                effects.extend(self._try_to_decide(now, tracked, timed_out=True))
             elif tracked.is_waiting() and tracked.is_too_old(now):
                 effects.extend(self._expire(tracked))
-            elif tracked.ask_next is not None and now >= tracked.ask_next and tracked.standing != "asking":
+            elif (
+                tracked.next_request_at is not None
+                and now >= tracked.next_request_at
+                and tracked.status != "asking"
+            ):
                 due.append(tracked)
         batch = select_next_batch(due)
         for tracked in batch:

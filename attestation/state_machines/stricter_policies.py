@@ -46,7 +46,7 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def find_newly_withheld_columns(
-    holdings: RecordSet, governance: Governance, made: VersionRecord
+    record_set: RecordSet, governance: Governance, materialization: VersionRecord
 ) -> tuple[str, ...]:
     """The columns of a version that policies withhold, and that those of its time did not withhold.
 
@@ -55,29 +55,29 @@ def find_newly_withheld_columns(
 
     `governance` may be that of a draft. The names keep the version's order; there are none under unchanged policies.
     """
-    permit = holdings.get(made.body.permit, Permit)
-    intent = holdings.get(made.body.intent, Intent)
-    if not made.body.content.columns or intent is None:
+    permit = record_set.get(materialization.body.permit, Permit)
+    intent = record_set.get(materialization.body.intent, Intent)
+    if not materialization.body.content.columns or intent is None:
         return ()
-    epoch = holdings.epochs.get(permit.body.epoch) if permit is not None else None
-    if epoch is not None and set(epoch.body.policies) == {bundle.digest for bundle in governance.bundles}:
+    epoch = record_set.epochs.get(permit.body.epoch) if permit is not None else None
+    if epoch is not None and set(epoch.body.policies) == {bundle.digest for bundle in governance.policies}:
         return ()
-    withheld = _compute_withheld_columns(holdings, governance, made, intent)
-    before = holdings.compile_governance(epoch) if withheld and epoch is not None else None
-    if before is not None:
+    withheld = _compute_withheld_columns(record_set, governance, materialization, intent)
+    earlier_governance = record_set.compile_governance(epoch) if withheld and epoch is not None else None
+    if earlier_governance is not None:
         # The rules may read facts that are not known here. Then both policies withhold the column, and the same step
         # would get it again.
-        withheld -= _compute_withheld_columns(holdings, before, made, intent)
-    return tuple(name for name in made.body.content.columns if name in withheld)
+        withheld -= _compute_withheld_columns(record_set, earlier_governance, materialization, intent)
+    return tuple(name for name in materialization.body.content.columns if name in withheld)
 
 
 def _compute_withheld_columns(
-    holdings: RecordSet, governance: Governance, version: VersionRecord, intent: VerifiedRecord[Intent]
+    record_set: RecordSet, governance: Governance, version: VersionRecord, intent: VerifiedRecord[Intent]
 ) -> set[str]:
     """The columns of a version that any policy of a governance withholds."""
     if not governance.is_governed(version.body.asset):
         return set()
-    return _collect_excluded_columns(_evaluate_version(holdings, governance, version, intent, ()), version)
+    return _collect_excluded_columns(_evaluate_version(record_set, governance, version, intent, ()), version)
 
 
 def _collect_excluded_columns(outcomes: Iterable[Outcome], version: VersionRecord) -> set[str]:
@@ -95,7 +95,7 @@ class AddedRestrictions:
 
 
 def find_added_restrictions(
-    holdings: RecordSet,
+    record_set: RecordSet,
     governance: Governance,
     version: VersionRecord,
     intent: VerifiedRecord[Intent],
@@ -107,37 +107,53 @@ def find_added_restrictions(
     one meets. A larger threshold meets a smaller, a fixed value meets any replacement of its column, and periods are
     ignored.
     """
-    epoch = holdings.epochs[permit.body.epoch]
-    is_same = set(epoch.body.policies) == {bundle.digest for bundle in governance.bundles}
-    if is_same and not list_owners_with_new_rules(holdings, intent, permit):
+    epoch = record_set.epochs[permit.body.epoch]
+    is_same = set(epoch.body.policies) == {bundle.digest for bundle in governance.policies}
+    if is_same and not list_owners_with_new_rules(record_set, intent, permit):
         return AddedRestrictions()
-    earlier = governance if is_same else holdings.compile_governance(epoch)
-    now = _evaluate_version(
-        holdings, governance, version, intent, _list_current_owner_policies(holdings, intent)
+    earlier = governance if is_same else record_set.compile_governance(epoch)
+    current_outcomes = _evaluate_version(
+        record_set, governance, version, intent, _list_current_owner_policies(record_set, intent)
     )
-    then = (
-        _evaluate_version(holdings, earlier, version, intent, _list_permit_owner_policies(holdings, permit))
+    earlier_outcomes = (
+        _evaluate_version(
+            record_set, earlier, version, intent, _list_permit_owner_policies(record_set, permit)
+        )
         if earlier
         else []
     )
-    columns = _collect_excluded_columns(now, version) - _collect_excluded_columns(then, version)
+    columns = _collect_excluded_columns(current_outcomes, version) - _collect_excluded_columns(
+        earlier_outcomes, version
+    )
     columns |= _find_unlisted_columns(governance, earlier, version, intent)
-    met = [obligation for outcome in then for obligation in _split_obligations_by_column(outcome, version)]
-    wanted = (obligation for outcome in now for obligation in _split_obligations_by_column(outcome, version))
+    applied_obligations = [
+        obligation
+        for outcome in earlier_outcomes
+        for obligation in _split_obligations_by_column(outcome, version)
+    ]
+    required = (
+        obligation
+        for outcome in current_outcomes
+        for obligation in _split_obligations_by_column(outcome, version)
+    )
     return AddedRestrictions(
-        _has_refusal(now) and not _has_refusal(then),
+        _has_refusal(current_outcomes) and not _has_refusal(earlier_outcomes),
         tuple(name for name in version.body.content.columns if name in columns),
         merge_reasons(
-            tuple(new for new in wanted if not any(_satisfies_obligation(old, new) for old in met))
+            tuple(
+                new
+                for new in required
+                if not any(_satisfies_obligation(old, new) for old in applied_obligations)
+            )
         ),
     )
 
 
 def would_withhold(
-    holdings: RecordSet, governance: Governance, version: VersionRecord, intent: VerifiedRecord[Intent]
+    record_set: RecordSet, governance: Governance, version: VersionRecord, intent: VerifiedRecord[Intent]
 ) -> bool:
     """Whether the policies of a coalition that never decided on a version would withhold anything of it."""
-    outcomes = _evaluate_version(holdings, governance, version, intent, ())
+    outcomes = _evaluate_version(record_set, governance, version, intent, ())
     obligations = [
         obligation for outcome in outcomes for obligation in _split_obligations_by_column(outcome, version)
     ]
@@ -152,13 +168,20 @@ def _find_unlisted_columns(
 ) -> set[str]:
     """The columns that a policy's list of columns leaves out today. It stands in for those that no step declares."""
 
-    def get_listed_keys(by: Governance) -> set[bytes]:
-        return set(map(compute_column_key, get_policy_columns(by, version.body.asset)))
+    def get_listed_keys(source_governance: Governance) -> set[bytes]:
+        return set(map(compute_column_key, get_policy_columns(source_governance, version.body.asset)))
 
-    now, then = get_listed_keys(governance), get_listed_keys(earlier) if earlier is not None else set[bytes]()
+    current_keys, earlier_keys = (
+        get_listed_keys(governance),
+        get_listed_keys(earlier) if earlier is not None else set[bytes](),
+    )
     is_declared = any(group.columns for group in intent.body.classes if group.asset == version.body.asset)
-    unlisted = {name for name in version.body.content.columns if now and compute_column_key(name) not in now}
-    return {name for name in unlisted if not is_declared or compute_column_key(name) in then}
+    unlisted = {
+        name
+        for name in version.body.content.columns
+        if current_keys and compute_column_key(name) not in current_keys
+    }
+    return {name for name in unlisted if not is_declared or compute_column_key(name) in earlier_keys}
 
 
 def get_policy_columns(governance: Governance, asset: str) -> tuple[str, ...]:
@@ -181,58 +204,71 @@ def _split_obligations_by_column(outcome: Outcome, version: VersionRecord) -> It
         if obligation.code not in REPLACEMENTS or not present:
             yield Obligation(obligation.code, parameters)
             continue
-        manner = {name: value for name, value in parameters.items() if name not in ("column", "columns")}
+        other_parameters = {
+            name: value for name, value in parameters.items() if name not in ("column", "columns")
+        }
         for column in present.intersection(map(str.casefold, resolve_obligation_columns(parameters))):
-            yield Obligation(obligation.code, {**manner, "column": column})
+            yield Obligation(obligation.code, {**other_parameters, "column": column})
 
 
-def _satisfies_obligation(applied: Obligation, wanted: Obligation) -> bool:
+def _satisfies_obligation(applied: Obligation, required: Obligation) -> bool:
     """Whether an obligation has withheld all that another one would. A larger threshold withholds more."""
-    if applied.code == FIXED and wanted.code in REPLACEMENTS:
-        return applied.parameters.get("column") == wanted.parameters.get("column")
-    return applied == wanted or is_as_strict(applied, wanted)
+    if applied.code == FIXED and required.code in REPLACEMENTS:
+        return applied.parameters.get("column") == required.parameters.get("column")
+    return applied == required or is_as_strict(applied, required)
 
 
 def _list_current_owner_policies(
-    holdings: RecordSet, intent: VerifiedRecord[Intent]
+    record_set: RecordSet, intent: VerifiedRecord[Intent]
 ) -> list[VerifiedRecord[OwnerPolicy]]:
     """The rules in force of the owners of an intent's inputs."""
-    in_force = {
+    current_policies = {
         rules.id: rules
-        for rules in holdings.list_by_type(OwnerPolicy)
-        if not holdings.state.find_successors(rules)
+        for rules in record_set.list_by_type(OwnerPolicy)
+        if not record_set.state.find_successors(rules)
     }
-    inputs = holdings.get_all(intent.body.collect_input_ids() if in_force else (), MaterializationRecord)
-    owners = {owner for read in inputs if read.header.governance for owner in read.header.governance.owners}
+    inputs = record_set.get_all(
+        intent.body.collect_input_ids() if current_policies else (), MaterializationRecord
+    )
+    owners = {
+        owner
+        for input_version in inputs
+        if input_version.header.governance
+        for owner in input_version.header.governance.owners
+    }
     return [
         rules
-        for owner, rules in find_latest_owner_policies(in_force, holdings.epoch).items()
+        for owner, rules in find_latest_owner_policies(current_policies, record_set.epoch).items()
         if owner in owners
     ]
 
 
 def _list_permit_owner_policies(
-    holdings: RecordSet, permit: VerifiedRecord[Permit]
+    record_set: RecordSet, permit: VerifiedRecord[Permit]
 ) -> list[VerifiedRecord[OwnerPolicy]]:
-    relied = {
-        record for ask in holdings.get_all([permit.body.ask], VoteRequest) for record in ask.body.relied
+    dependency_ids = {
+        record
+        for vote_request in record_set.get_all([permit.body.ask], VoteRequest)
+        for record in vote_request.body.relied
     }
-    return [rules for rules in holdings.list_by_type(OwnerPolicy) if rules.id in relied]
+    return [rules for rules in record_set.list_by_type(OwnerPolicy) if rules.id in dependency_ids]
 
 
 def list_owners_with_new_rules(
-    holdings: RecordSet, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit]
+    record_set: RecordSet, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit]
 ) -> list[str]:
     """The owners of an intent's inputs whose rules in force the ask of a permit did not name."""
-    in_force = _list_current_owner_policies(holdings, intent)
-    relied = (
-        {rules.id for rules in _list_permit_owner_policies(holdings, permit)} if in_force else set[bytes]()
+    current_policies = _list_current_owner_policies(record_set, intent)
+    dependency_ids = (
+        {rules.id for rules in _list_permit_owner_policies(record_set, permit)}
+        if current_policies
+        else set[bytes]()
     )
-    return sorted(rules.member for rules in in_force if rules.id not in relied)
+    return sorted(rules.member for rules in current_policies if rules.id not in dependency_ids)
 
 
 def _evaluate_version(
-    holdings: RecordSet,
+    record_set: RecordSet,
     governance: Governance,
     version: VersionRecord,
     intent: VerifiedRecord[Intent],
@@ -242,20 +278,24 @@ def _evaluate_version(
 
     All approvals, a ticket and fresh evidence are supposed. Rules that fail to evaluate give no outcome.
     """
-    bundles, asset, state = governance.bundles, version.body.asset, version.header.governance
+    bundles, asset, state = governance.policies, version.body.asset, version.header.governance
     if state is None:
         return []
-    classing = next((bundle for bundle in bundles if bundle.find_asset_rule(asset) is not None), bundles[0])
+    classifying_bundle = next(
+        (bundle for bundle in bundles if bundle.find_asset_rule(asset) is not None), bundles[0]
+    )
     notes = tuple(
         note for group in intent.body.classes if group.asset == asset for note in group.column_notes
     )
     to_evaluate = [(bundle.rules, bundle, bundle.find_export(asset)) for bundle in bundles]
-    to_evaluate += [(compile_rules(rules.body.rules), classing, None) for rules in owners if rules.body.rules]
+    to_evaluate += [
+        (compile_rules(rules.body.rules), classifying_bundle, None) for rules in owners if rules.body.rules
+    ]
     outcomes = (
         evaluate_rules(
             rules,
             replace(
-                _build_policy_request(holdings, governance, bundle, version, intent, state),
+                _build_policy_request(record_set, governance, bundle, version, intent, state),
                 export=export,
                 notes=notes,
             ),
@@ -270,7 +310,7 @@ def _evaluate_version(
 
 
 def _build_policy_request(
-    holdings: RecordSet,
+    record_set: RecordSet,
     governance: Governance,
     bundle: CompiledPolicy,
     version: VersionRecord,
@@ -279,15 +319,17 @@ def _build_policy_request(
 ) -> PolicyRequest:
     """The facts of a version, as one policy classes them."""
     asset, columns, purpose = version.body.asset, version.body.content.columns, state.purpose
-    links = tuple(get_credential_chain(intent.body.credential, holdings))
+    links = tuple(get_credential_chain(intent.body.credential, record_set))
     labels = get_column_labels(governance, state.column_classes, columns, asset)
     classes = tuple(sorted(entry.name for entry in governance.taxonomy.classes))
     code = CodeFacts(authors=intent.body.code.authors, reviewers=intent.body.code.reviewers)
     if governance.edition >= Edition.FOURTH:
         assumed = AssumedNeeds(reviews=frozenset((name, "") for name in classes))
         code = assumed.build_assumed_code_facts(version.member, state.owners)
-    rule, needed = bundle.find_asset_rule(asset), bundle.get_purpose_columns(purpose)
-    classed = {column.name: column.column_class for column in rule.columns} if rule is not None else {}
+    rule, purpose_columns = bundle.find_asset_rule(asset), bundle.get_purpose_columns(purpose)
+    class_by_column = (
+        {column.name: column.column_class for column in rule.columns} if rule is not None else {}
+    )
     return PolicyRequest(
         subject=intent.body.requester,
         member=version.member,
@@ -300,10 +342,15 @@ def _build_policy_request(
         data_classes=(rule.data_class,) if rule is not None else state.data_classes,
         rows_by=rule.rows_by if rule is not None else "",
         columns=tuple(
-            ColumnFacts(name, classed.get(name, ""), name in needed, () if name in classed else labels[name])
+            ColumnFacts(
+                name,
+                class_by_column.get(name, ""),
+                name in purpose_columns,
+                () if name in class_by_column else labels[name],
+            )
             for name in columns
         ),
-        names_columns=bundle.edition >= Edition.THIRD,
+        resolves_column_names=bundle.edition >= Edition.THIRD,
         delegators=tuple(link.body.subject for link in links[1:]),
         context=ContextFacts(
             purpose=purpose,

@@ -19,7 +19,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import AnyRecord, has_body_type
 
 RUNS_PER_TICKET_MAX: Final = 2
-TICKETS_HELD_MAX: Final = 16_384
+CACHED_TICKETS_MAX: Final = 16_384
 """Tickets in memory. Tickets expire, and the store still has those that are forgotten here."""
 
 
@@ -51,7 +51,7 @@ class TicketRunIndex:
         if ticket is None or not has_body_type(record, Intent):
             return ()
         runs = self._load_runs((record.member, ticket))
-        return tuple(sorted(known for run, known in runs.items() if run != record.body.run.run))
+        return tuple(sorted(intent_id for run, intent_id in runs.items() if run != record.body.run.run))
 
     def find_first_run(self, member: str, ticket: bytes) -> str | None:
         """The first run that was found under a ticket; None if there was no run."""
@@ -65,6 +65,6 @@ class TicketRunIndex:
                 for stored in self._load(key):
                     if (intent := try_decode_record(stored, Intent)) is not None:
                         runs.setdefault(intent.body.run.run, stored.id)
-            while len(self._runs) > TICKETS_HELD_MAX and self._load is not None:
+            while len(self._runs) > CACHED_TICKETS_MAX and self._load is not None:
                 self._runs.popitem(last=False)
         return runs

@@ -23,11 +23,11 @@ from comity.protocol.bodies.governance import Endorsement, OwnerPolicy, Referenc
 from comity.protocol.bodies.outcome import Cause, Need
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.limits import (
-    ASK_AGE_S_MAX,
-    ASK_BACKOFF_S_MAX,
-    ASK_BACKOFF_S_MIN,
-    ASK_PAST_S,
-    ASKS_PER_INTENT_MAX,
+    VOTE_REQUEST_AGE_S_MAX,
+    VOTE_REQUEST_BACKOFF_S_MAX,
+    VOTE_REQUEST_BACKOFF_S_MIN,
+    VOTE_REQUEST_PAST_S,
+    VOTE_REQUESTS_PER_INTENT_MAX,
 )
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import matches_pattern
@@ -39,18 +39,18 @@ IntentStatus: TypeAlias = Literal[
 """The standing of an intent. `held` means that fewer members than a quorum answered.
 
 It is a local state, and the node goes on by itself under the same intent."""
-WAITING: Final[frozenset[IntentStatus]] = frozenset({"deferred", "held"})
+WAITING_STATUSES: Final[frozenset[IntentStatus]] = frozenset({"deferred", "held"})
 """The standings of intents that wait for news, or for the time of their next ask."""
-UNDECIDED: Final[frozenset[IntentStatus]] = frozenset({"asking", *WAITING})
+UNDECIDED_STATUSES: Final[frozenset[IntentStatus]] = frozenset({"asking", *WAITING_STATUSES})
 """The standings of intents that may still be decided."""
-ENDED: Final[frozenset[IntentStatus]] = frozenset({"refused", "expired", "withdrawn"})
+FINAL_STATUSES: Final[frozenset[IntentStatus]] = frozenset({"refused", "expired", "withdrawn"})
 """The standings that never change again. A permitted intent is not among them: it may be asked for again."""
 
-TOGETHER_MIN: Final = 3
-EVENTS_MAX: Final = 200
+BATCH_SIZE_MIN: Final = 3
+BATCHES_MAX: Final = 200
 """Events in which all waiting intents are looked at."""
 KEYS_MAX: Final = 16_384
-"""Keys that `News` remembers, about 2 MB. If there are more, the news may concern every intent."""
+"""Keys that `NewRecordIndex` remembers, about 2 MB. If there are more, the news may concern every intent."""
 
 
 @dataclass(slots=True)
@@ -59,7 +59,7 @@ class TrackedIntent:
 
     Attributes:
         considered: the records that were relied on, and the adverse records against them, by id.
-        awaited: what else new records may speak of that concerns the intent, as in `RecordsForAsk`.
+        awaited: what else new records may speak of that concerns the intent, as in `VoteRequestRecords`.
         together: whether the classes have to be made together. If so, a permit is not used while some classes wait.
         collects: whether the first ask waits for vouchers, and for nothing else.
         waits_until: the end of the wait for votes. It is later if more of the lineage is sent.
@@ -71,22 +71,22 @@ class TrackedIntent:
     offered: tuple[AnyRecord, ...]
     after: int = 0
     together: bool = False
-    collects: bool = False
-    standing: IntentStatus = "asking"
+    awaits_vouchers: bool = False
+    status: IntentStatus = "asking"
     ask: VerifiedRecord[VoteRequest] | None = None
     attached: tuple[SignedRecord, ...] = ()
     considered: frozenset[bytes] = frozenset()
-    awaited: frozenset[bytes | str] = frozenset()
+    watched: frozenset[bytes | str] = frozenset()
     votes: dict[str, VoteRecord] = field(default_factory=dict[str, VoteRecord])
     declined: dict[str, str] = field(default_factory=dict[str, str])
-    asks: int = 0
-    asked_at: float = 0.0
+    request_count: int = 0
+    requested_at: float = 0.0
     waits_until: float = 0.0
-    ask_next: float | None = None
-    backoff: float = ASK_BACKOFF_S_MIN
-    hurries: int = 0
-    returns: dict[str, int] = field(default_factory=dict[str, int])
-    meanwhile: set[str] | None = None
+    next_request_at: float | None = None
+    backoff: float = VOTE_REQUEST_BACKOFF_S_MIN
+    fast_retries: int = 0
+    reconnections: dict[str, int] = field(default_factory=dict[str, int])
+    newly_reachable: set[str] | None = None
     permit: VerifiedRecord[Permit] | None = None
     refusal: VerifiedRecord[Refusal] | None = None
     causes: tuple[Cause, ...] = ()
@@ -95,27 +95,27 @@ class TrackedIntent:
 
     def is_active(self) -> bool:
         """Whether news or time may change the standing. A permitted intent may have another ask scheduled."""
-        return self.standing in UNDECIDED or self.ask_next is not None
+        return self.status in UNDECIDED_STATUSES or self.next_request_at is not None
 
     def is_waiting(self) -> bool:
-        return self.standing in WAITING
+        return self.status in WAITING_STATUSES
 
     @property
     def current_permit(self) -> VerifiedRecord[Permit] | None:
         """The permit, unless the intent is asked for again or has ended. It may have expired."""
-        return self.permit if self.standing == "permitted" else None
+        return self.permit if self.status == "permitted" else None
 
     def get_attestation(self) -> VerifiedRecord[Attestation] | None:
         """The evidence that the next ask names."""
         return next((record for record in self.offered if has_body_type(record, Attestation)), None)
 
     def is_too_old(self, now: float) -> bool:
-        return now - self.intent.header.at > ASK_AGE_S_MAX
+        return now - self.intent.header.at > VOTE_REQUEST_AGE_S_MAX
 
     def is_from_future(self, now: float) -> bool:
         """Whether a clock that was ahead has dated it or its last ask. No later ask could have an earlier time."""
         last_t = self.ask.body.t if self.ask is not None else 0
-        return max(self.intent.header.at, last_t, self.after) > now + ASK_PAST_S
+        return max(self.intent.header.at, last_t, self.after) > now + VOTE_REQUEST_PAST_S
 
     def is_from_earlier_epoch(self, epoch: bytes) -> bool:
         """Whether the last ask was under an epoch before this one. Its needs may no longer apply."""
@@ -172,24 +172,34 @@ class NewRecordIndex:
         """Whether the records may change what an ask for this intent relies on, or what counts against it."""
         if len(self._keys) > KEYS_MAX:
             return True
-        if not self._keys.isdisjoint(tracked.considered) or not self._keys.isdisjoint(tracked.awaited):
+        if not self._keys.isdisjoint(tracked.considered) or not self._keys.isdisjoint(tracked.watched):
             return True
         groups = tracked.intent.body.classes
         return any(matches_pattern(pattern, group.asset) for pattern in self._patterns for group in groups)
 
 
-def compute_retry_backoff(asks: int) -> float:
+def compute_retry_backoff(request_count: int) -> float:
     """The pause after the next ask that is not answered, if this number of asks came before it."""
-    return min(ASK_BACKOFF_S_MIN * 2.0 ** min(asks, ASKS_PER_INTENT_MAX), ASK_BACKOFF_S_MAX)
+    return min(
+        VOTE_REQUEST_BACKOFF_S_MIN * 2.0 ** min(request_count, VOTE_REQUESTS_PER_INTENT_MAX),
+        VOTE_REQUEST_BACKOFF_S_MAX,
+    )
 
 
 def select_next_batch(waiting: list[TrackedIntent]) -> list[TrackedIntent]:
     """The intents that are looked at, or asked for, in one event. Each takes over a millisecond, and votes wait."""
-    return waiting[: max(TOGETHER_MIN, len(waiting) // EVENTS_MAX)]
+    return waiting[: max(BATCH_SIZE_MIN, len(waiting) // BATCHES_MAX)]
 
 
-def extract_decisive_fields(judgements: Iterable[GroupEvaluation]) -> tuple[tuple[object, ...], ...]:
+def extract_decisive_fields(evaluations: Iterable[GroupEvaluation]) -> tuple[tuple[object, ...], ...]:
     """The parts of judgements that can change a decision. Notes and weights alone change nothing."""
     return tuple(
-        (j.outcome.mode, j.outcome.extent, j.outcome.obligations, j.outcome.needs, j.live) for j in judgements
+        (
+            evaluation.outcome.mode,
+            evaluation.outcome.extent,
+            evaluation.outcome.obligations,
+            evaluation.outcome.needs,
+            evaluation.live,
+        )
+        for evaluation in evaluations
     )

@@ -47,22 +47,22 @@ from comity.protocol.decision_inputs.record_dependencies import collect_lineage
 from comity.protocol.decision_inputs.vouchers import RecognizedEpoch, Voucher
 from comity.protocol.limits import (
     ADVERSE_PER_VOTE_MAX,
-    ASK_BYTES_MAX,
-    ASK_RECORDS_MAX,
+    DEPENDENCY_RECORDS_MAX,
     ENDORSEMENTS_MAX,
-    RELIED_MAX,
+    VOTE_REQUEST_BYTES_MAX,
+    VOTE_REQUEST_RECORDS_MAX,
 )
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import matches_pattern
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, filter_by_body_type
 
-NAMES_SPARED: Final = ADVERSE_PER_VOTE_MAX // 2
+ADVERSE_RECORD_BUDGET: Final = ADVERSE_PER_VOTE_MAX // 2
 """Adverse records that votes may name because of favourable records by others.
 
 The remaining names are for adverse records against what the work itself rests on."""
 VOTES_WAIT_S: Final = 5.0
 """How long votes of one ask are waited for before it counts as timed out."""
-FEW_RECORDS: Final = 256
+RECORDS_WITHOUT_EXTRA_WAIT: Final = 256
 """Records that travel with an ask without making anybody wait longer."""
 RECORDS_PER_S: Final = 200
 """How many more records a busy voter admits in a second. An idle one admits twenty times as many."""
@@ -73,88 +73,88 @@ class VoteRequestRecords:
     """The records that an ask can rely on.
 
     Attributes:
-        named: the records that the ask names, by id, at most `RELIED_MAX`.
+        named: the records that the ask names, by id, at most `DEPENDENCY_RECORDS_MAX`.
         lineage: the lineage of the intent's inputs, by id. Empty if the ask names these records, too.
         awaited: other things that new records may speak of: the intent, missing records, owners of inputs, code, the
             kind of evidence, and recognised coalitions.
         epochs: the epochs of recognised coalitions behind the vouchers, by id.
     """
 
-    named: dict[bytes, AnyRecord]
+    listed: dict[bytes, AnyRecord]
     lineage: dict[bytes, AnyRecord]
-    awaited: frozenset[bytes | str]
+    watched: frozenset[bytes | str]
     epochs: Mapping[bytes, AnyRecord]
 
     def to_dict(self) -> dict[bytes, AnyRecord]:
-        return {**self.lineage, **self.named, **self.epochs}
+        return {**self.lineage, **self.listed, **self.epochs}
 
     def build_vote_request(self, intent: bytes, epoch: EpochState, t: int) -> VoteRequest:
         epochs = (ScopeEpoch(scope=epoch.coalition, epoch=epoch.id),)
         return VoteRequest(
-            NO_SALT, intent, t, epochs, relied=tuple(sorted(self.named)), lineage=bool(self.lineage)
+            NO_SALT, intent, t, epochs, relied=tuple(sorted(self.listed)), lineage=bool(self.lineage)
         )
 
 
 def gather_supporting_records(
-    intent: VerifiedRecord[Intent], holdings: RecordSet, t: int, offered: Iterable[AnyRecord] = ()
+    intent: VerifiedRecord[Intent], record_set: RecordSet, t: int, offered: Iterable[AnyRecord] = ()
 ) -> VoteRequestRecords:
     """The records for an ask at t, in whole seconds. `offered` came with the intent: a launch ticket, evidence.
 
-    At most `RELIED_MAX` are named, in this order: credentials, offered records, owners' newest rules, vouchers, then
+    At most `DEPENDENCY_RECORDS_MAX` are named, in this order: credentials, offered records, owners' newest rules, vouchers, then
     approvals and other support in fair shares by member. The lineage is named, before the rules, only if it has a gap
     or in the first edition. Adverse records, and credentials that a restore has set aside, are left out.
     """
     chosen: dict[bytes, AnyRecord] = {}
-    awaited: set[bytes | str] = {intent.id, intent.body.credential}
+    watched: set[bytes | str] = {intent.id, intent.body.credential}
 
     def include_record(record: AnyRecord | None) -> None:
-        if record is not None and len(chosen) < RELIED_MAX and not record.is_adverse():
+        if record is not None and len(chosen) < DEPENDENCY_RECORDS_MAX and not record.is_adverse():
             chosen.setdefault(record.id, record)
 
-    is_set_aside = holdings.sets_aside(intent.body.credential)
-    links = [] if is_set_aside else get_credential_chain(intent.body.credential, holdings)
+    is_set_aside = record_set.is_set_aside(intent.body.credential)
+    links = [] if is_set_aside else get_credential_chain(intent.body.credential, record_set)
     for link in links:
         include_record(link)
         if link.body.previous is not None:
-            awaited.add(link.body.previous)
-            include_record(holdings.get(link.body.previous))
+            watched.add(link.body.previous)
+            include_record(record_set.get(link.body.previous))
     for record in offered:
         include_record(record)
         if isinstance(record.body, Attestation):
             for challenge in record.body.challenges:
-                include_record(holdings.get(challenge))
+                include_record(record_set.get(challenge))
     inputs = sorted(intent.body.collect_input_ids())
-    lineage, missing = collect_lineage(inputs, holdings.get)
-    if holdings.edition is Edition.FIRST or missing:
+    lineage, missing = collect_lineage(inputs, record_set.get)
+    if record_set.edition is Edition.FIRST or missing:
         # If a record is missing, the ask is deferred, and the answer names the missing record. For that the ask has to
         # name the held records one by one.
-        for actuation_id in inputs:
-            for record in collect_version_evidence(actuation_id, holdings):
+        for materialization_id in inputs:
+            for record in collect_version_evidence(materialization_id, record_set):
                 include_record(record)
         lineage = {}
-    states = (version.header.governance for version in holdings.get_all(inputs, MaterializationRecord))
+    states = (version.header.governance for version in record_set.get_all(inputs, MaterializationRecord))
     owners = {owner for state in states if state is not None for owner in state.owners}
-    for record in holdings.list_by_type(OwnerPolicy):
-        if record.member in owners and not holdings.state.find_successors(record):
+    for record in record_set.list_by_type(OwnerPolicy):
+        if record.member in owners and not record_set.state.find_successors(record):
             include_record(record)
-    needed = collect_required_voucher_keys(holdings, intent, t)
-    for voucher in find_covering_vouchers(holdings, needed, t).values():
+    needed = collect_required_voucher_keys(record_set, intent, t)
+    for voucher in find_covering_vouchers(record_set, needed, t).values():
         include_record(voucher.record)
-    behind = (i for voucher in filter_by_body_type(Voucher, chosen.values()) for i in voucher.body.epochs)
-    epochs = {epoch.id: epoch for epoch in holdings.get_all(set(behind), RecognizedEpoch)}
-    awaited.update(coalition for _, coalition, _ in needed)
-    at_hand = _list_candidate_records(intent, inputs, owners, chosen, holdings, t)
-    usable = (r for r in at_hand if r.authority is None or not holdings.sets_aside(r.authority))
-    helpful = _limit_to_adverse_budget(usable, intent, holdings, t)
-    for record in _order_by_fair_share(helpful, len(chosen), holdings):
+    epoch_ids = (i for voucher in filter_by_body_type(Voucher, chosen.values()) for i in voucher.body.epochs)
+    epochs = {epoch.id: epoch for epoch in record_set.get_all(set(epoch_ids), RecognizedEpoch)}
+    watched.update(coalition for _, coalition, _ in needed)
+    candidates = _list_candidate_records(intent, inputs, owners, chosen, record_set, t)
+    usable = (r for r in candidates if r.authority is None or not record_set.is_set_aside(r.authority))
+    within_budget = _limit_to_adverse_budget(usable, intent, record_set, t)
+    for record in _order_by_fair_share(within_budget, len(chosen), record_set):
         include_record(record)
-    awaited.update(
+    watched.update(
         missing,
         owners,
         (key for body in _list_attestations(chosen) for key in (body.context.code, body.type)),
     )
-    awaited.update(group.source for group in intent.body.classes if group.source is not None)
-    return VoteRequestRecords(chosen, lineage, frozenset(awaited), epochs)
+    watched.update(group.source for group in intent.body.classes if group.source is not None)
+    return VoteRequestRecords(chosen, lineage, frozenset(watched), epochs)
 
 
 def _list_candidate_records(
@@ -162,7 +162,7 @@ def _list_candidate_records(
     input_ids: list[bytes],
     owners: set[str],
     chosen: Mapping[bytes, AnyRecord],
-    holdings: RecordSet,
+    record_set: RecordSet,
     t: int,
 ) -> list[AnyRecord]:
     """Records that may help the intent, the most likely first: approvals, reviews, transitions, and so on.
@@ -170,116 +170,126 @@ def _list_candidate_records(
     A release or a statement about code is left out if an adverse or rival record counts against it or its signer's
     authority. From the third edition on, so are reference values and endorsements. Revoked reports on inputs are, too.
     """
-    observations = filter_by_body_type(Observation, holdings.list_by_subject(intent.id))
+    observations = filter_by_body_type(Observation, record_set.list_by_subject(intent.id))
     # Declined approvals inform people, and are no evidence.
-    about = [record for record in observations if not record.is_adverse() and record.body.claim != DECLINED]
+    favorable = [
+        record for record in observations if not record.is_adverse() and record.body.claim != DECLINED
+    ]
     transitions = [
         record
-        for record in list_intent_transitions(holdings, intent.body)
+        for record in list_intent_transitions(record_set, intent.body)
         # The state of an output follows from the ask alone. So a release that was taken back would still count for it.
-        if record.body.type != "release" or not _count_adverse_records(record, intent, holdings, t)
+        if record.body.type != "release" or not _count_adverse_records(record, intent, record_set, t)
     ]
     return [
-        *(r for r in about if r.body.claim == "approval" and r.body.shown == intent.header.body.digest),
-        *_select_code_statements(intent, holdings, t),
+        *(r for r in favorable if r.body.claim == "approval" and r.body.shown == intent.header.body.digest),
+        *_select_code_statements(intent, record_set, t),
         *(r for r in transitions if r.member in owners),
         *(
             record
             for record in (
-                *_select_reference_values(chosen, holdings, t),
-                *_select_endorsements(chosen, intent, holdings, t),
+                *_select_reference_values(chosen, record_set, t),
+                *_select_endorsements(chosen, intent, record_set, t),
             )
-            if holdings.edition < Edition.THIRD or not _count_adverse_records(record, intent, holdings, t)
+            if record_set.edition < Edition.THIRD or not _count_adverse_records(record, intent, record_set, t)
         ),
-        *about,
-        *_list_favorable_reports(input_ids, holdings),
+        *favorable,
+        *_list_favorable_reports(input_ids, record_set),
         *transitions,
     ]
 
 
-def _select_code_statements(intent: VerifiedRecord[Intent], holdings: RecordSet, t: int) -> list[AnyRecord]:
+def _select_code_statements(intent: VerifiedRecord[Intent], record_set: RecordSet, t: int) -> list[AnyRecord]:
     """The statements in force about the code of an intent. Authors come first, because they limit who can review.
 
     A statement is left out if its signer's longer-lasting statements say the same about all outputs that it covers.
     So is one that a restore has set aside, or with an adverse or rival record against it or its signer's credentials.
     """
     covered: dict[bytes, set[str]] = {}
-    held: dict[bytes, VerifiedRecord[Observation]] = {}
+    statements_by_id: dict[bytes, VerifiedRecord[Observation]] = {}
     for group in intent.body.classes:
         for record in filter_by_body_type(
-            Observation, holdings.list_by_subject(group.source) if group.source is not None else ()
+            Observation, record_set.list_by_subject(group.source) if group.source is not None else ()
         ):
             if is_unexpired_code_statement(record, t) and covers_asset(record.body, group.asset):
-                held[record.id] = record
+                statements_by_id[record.id] = record
                 covered.setdefault(record.id, set()).add(group.asset)
     statements: list[AnyRecord] = []
-    assets_of: dict[tuple[object, ...], set[str]] = {}
-    for record in sorted(held.values(), key=lambda r: (r.body.claim != AUTHORED, -r.body.not_after, r.id)):
-        same = assets_of.setdefault(
+    assets_by_statement: dict[tuple[object, ...], set[str]] = {}
+    for record in sorted(
+        statements_by_id.values(), key=lambda r: (r.body.claim != AUTHORED, -r.body.not_after, r.id)
+    ):
+        already_covered = assets_by_statement.setdefault(
             (record.authority, record.body.claim, get_review_authors(record.body)), set()
         )
-        if covered[record.id] <= same or holdings.sets_aside(record.id):
+        if covered[record.id] <= already_covered or record_set.is_set_aside(record.id):
             continue
-        if not _count_adverse_records(record, intent, holdings, t):
-            same |= covered[record.id]
+        if not _count_adverse_records(record, intent, record_set, t):
+            already_covered |= covered[record.id]
             statements.append(record)
     return statements
 
 
 def _limit_to_adverse_budget(
-    records: Iterable[AnyRecord], intent: AnyRecord, holdings: RecordSet, t: int
+    records: Iterable[AnyRecord], intent: AnyRecord, record_set: RecordSet, t: int
 ) -> list[AnyRecord]:
     """Leave out favourable records that would make votes name too many adverse records.
 
-    All favourable records together may cost `NAMES_SPARED` names. Otherwise a member could support an intent, take its
-    records back, and so have the ask refused for too many adverse records. At most `RELIED_MAX` records of each member
+    All favourable records together may cost `ADVERSE_RECORD_BUDGET` names. Otherwise a member could support an intent, take its
+    records back, and so have the ask refused for too many adverse records. At most `DEPENDENCY_RECORDS_MAX` records of each member
     are looked at.
     """
-    room = NAMES_SPARED
-    looked_at: Counter[str] = Counter()
-    kept: list[AnyRecord] = []
+    budget = ADVERSE_RECORD_BUDGET
+    count_by_member: Counter[str] = Counter()
+    selected: list[AnyRecord] = []
     for record in {record.id: record for record in records}.values():
-        looked_at[record.member] += 1
-        if looked_at[record.member] > RELIED_MAX:
+        count_by_member[record.member] += 1
+        if count_by_member[record.member] > DEPENDENCY_RECORDS_MAX:
             continue
-        names = _count_adverse_records(record, intent, holdings, t)
-        if names <= room:
-            room -= names
-            kept.append(record)
-    return kept
+        adverse_count = _count_adverse_records(record, intent, record_set, t)
+        if adverse_count <= budget:
+            budget -= adverse_count
+            selected.append(record)
+    return selected
 
 
-def _count_adverse_records(record: AnyRecord, intent: AnyRecord, holdings: RecordSet, t: int) -> int:
+def _count_adverse_records(record: AnyRecord, intent: AnyRecord, record_set: RecordSet, t: int) -> int:
     """The number of adverse records that a vote would name because of a record and the authorities over its key."""
-    links = get_credential_chain(record.authority, holdings)
-    rivals = sum(len(holdings.state.find_conflicting_records(link)) for link in (record, *links))
-    authority = holdings.get(record.authority)
-    relied = {part.id: part for part in (record, authority, *links) if part is not None}
-    candidates, above = find_adverse_records(relied, holdings)
-    governance = holdings.get_governance() if candidates else None
+    links = get_credential_chain(record.authority, record_set)
+    rivals = sum(len(record_set.state.find_conflicting_records(link)) for link in (record, *links))
+    authority = record_set.get(record.authority)
+    dependency_records = {part.id: part for part in (record, authority, *links) if part is not None}
+    candidates, reporter_credentials = find_adverse_records(dependency_records, record_set)
+    governance = record_set.get_governance() if candidates else None
     if governance is None:
         return rivals
-    speakers = ReportingRights(governance.epoch, governance.taxonomy, governance.observers, above)
+    reporting_rights = ReportingRights(
+        governance.epoch, governance.taxonomy, governance.observers, reporter_credentials
+    )
     return rivals + len(
-        evaluate_adverse_records(candidates.values(), intent, None, relied, {}, speakers, t).ids
+        evaluate_adverse_records(
+            candidates.values(), intent, None, dependency_records, {}, reporting_rights, t
+        ).ids
     )
 
 
-def _order_by_fair_share(records: Iterable[AnyRecord], taken: int, holdings: RecordSet) -> list[AnyRecord]:
+def _order_by_fair_share(
+    records: Iterable[AnyRecord], chosen_count: int, record_set: RecordSet
+) -> list[AnyRecord]:
     """The records with the chains above their keys, ordered so that a fair share of each member comes first.
 
     So a member that publishes many records cannot keep the records of other members out of the ask.
     """
-    share = max(1, (RELIED_MAX - taken) // max(1, len(holdings.epoch.members)))
+    share = max(1, (DEPENDENCY_RECORDS_MAX - chosen_count) // max(1, len(record_set.epoch.members)))
     used: dict[str, int] = {}
     first: list[AnyRecord] = []
     later: list[AnyRecord] = []
     for record in {record.id: record for record in records}.values():
-        whole = [record]
+        with_credentials = [record]
         if record.role == "subject":
-            whole += get_credential_chain(record.authority, holdings)
-        used[record.member] = used.get(record.member, 0) + len(whole)
-        (first if used[record.member] <= share else later).extend(whole)
+            with_credentials += get_credential_chain(record.authority, record_set)
+        used[record.member] = used.get(record.member, 0) + len(with_credentials)
+        (first if used[record.member] <= share else later).extend(with_credentials)
     return [*first, *later]
 
 
@@ -288,11 +298,11 @@ def _list_attestations(chosen: Mapping[bytes, AnyRecord]) -> list[Attestation]:
 
 
 def _select_reference_values(
-    chosen: Mapping[bytes, AnyRecord], holdings: RecordSet, t: int
+    chosen: Mapping[bytes, AnyRecord], record_set: RecordSet, t: int
 ) -> list[AnyRecord]:
     """The publishers' reference values for the software at hand, and then for its kind of machine, the newest first."""
-    evidence, publishers = _list_attestations(chosen), holdings.epoch.body.publishers
-    published = [r for r in holdings.list_by_type(ReferenceValues) if r.member in publishers]
+    evidence, publishers = _list_attestations(chosen), record_set.epoch.body.publishers
+    published = [r for r in record_set.list_by_type(ReferenceValues) if r.member in publishers]
     software = [r for r in published if any(matches_software(r.body, body.context) for body in evidence)]
     kinds = {body.type for body in evidence}
     machines = [r for r in published if r.body.type in kinds and not 0 < r.body.not_after <= t]
@@ -301,39 +311,45 @@ def _select_reference_values(
 
 
 def _select_endorsements(
-    chosen: Mapping[bytes, AnyRecord], intent: AnyRecord, holdings: RecordSet, t: int
+    chosen: Mapping[bytes, AnyRecord], intent: AnyRecord, record_set: RecordSet, t: int
 ) -> list[VerifiedRecord[Endorsement]]:
     """Endorsements by the requester or a publisher: those that the evidence needs, and then the newest."""
     kinds = {body.type for body in _list_attestations(chosen)} - {"software"}
-    authors = {intent.member, *holdings.epoch.body.publishers}
-    published = holdings.list_by_type(Endorsement) if kinds else ()
-    held = [r for r in published if r.member in authors and r.body.type in kinds and t < r.body.not_after]
-    held.sort(key=lambda record: record.header.at, reverse=True)
-    if len(held) <= ENDORSEMENTS_MAX:
-        return held
+    authors = {intent.member, *record_set.epoch.body.publishers}
+    published = record_set.list_by_type(Endorsement) if kinds else ()
+    endorsements = [
+        r for r in published if r.member in authors and r.body.type in kinds and t < r.body.not_after
+    ]
+    endorsements.sort(key=lambda record: record.header.at, reverse=True)
+    if len(endorsements) <= ENDORSEMENTS_MAX:
+        return endorsements
     from comity.attestation.evidence.needed_endorsements import select_needed_endorsements
 
     device = next(body for body in _list_attestations(chosen) if body.type in kinds)
-    first = select_needed_endorsements(device.type, device.blob, [record.body.blob for record in held])
-    return [held[place] for place in dict.fromkeys((*first, *range(len(held))))][:ENDORSEMENTS_MAX]
+    needed_indices = select_needed_endorsements(
+        device.type, device.blob, [record.body.blob for record in endorsements]
+    )
+    return [endorsements[index] for index in dict.fromkeys((*needed_indices, *range(len(endorsements))))][
+        :ENDORSEMENTS_MAX
+    ]
 
 
-def has_approval_set_aside(records: Iterable[SignedRecord], holdings: RecordSet) -> bool:
+def has_approval_set_aside(records: Iterable[SignedRecord], record_set: RecordSet) -> bool:
     """Whether one of some records is an approval under a credential that this member has set aside."""
     credentials = (record.header.authority for record in records if record.header.outcome == "approved")
-    return any(credential is not None and holdings.sets_aside(credential) for credential in credentials)
+    return any(credential is not None and record_set.is_set_aside(credential) for credential in credentials)
 
 
-def list_intent_transitions(holdings: RecordSet, intent: Intent) -> list[VerifiedRecord[Transition]]:
+def list_intent_transitions(record_set: RecordSet, intent: Intent) -> list[VerifiedRecord[Transition]]:
     """Transitions that apply to at least one of the intent's outputs."""
     return [
         record
-        for record in holdings.list_by_type(Transition)
+        for record in record_set.list_by_type(Transition)
         if any(matches_pattern(record.body.asset, group.asset) for group in intent.classes)
     ]
 
 
-def _list_favorable_reports(input_ids: Iterable[bytes], holdings: RecordSet) -> list[AnyRecord]:
+def _list_favorable_reports(input_ids: Iterable[bytes], record_set: RecordSet) -> list[AnyRecord]:
     """The favourable observations and verifications of inputs, without those that were revoked.
 
     A revoked record would cost each vote one of its names for adverse records.
@@ -341,39 +357,39 @@ def _list_favorable_reports(input_ids: Iterable[bytes], holdings: RecordSet) -> 
     reports: list[AnyRecord] = [
         record
         for subject in input_ids
-        for record in holdings.list_by_subject(subject)
+        for record in record_set.list_by_subject(subject)
         if isinstance(record.body, Observation | Verification) and not record.is_adverse()
     ]
-    against = holdings.list_adverse_records({record.id for record in reports})
-    gone = {subject for r in against if r.header.kind == "revocation" for subject in r.header.subject}
-    return [record for record in reports if record.id not in gone]
+    adverse = record_set.list_adverse_records({record.id for record in reports})
+    revoked_ids = {subject for r in adverse if r.header.kind == "revocation" for subject in r.header.subject}
+    return [record for record in reports if record.id not in revoked_ids]
 
 
 def compute_vote_timeout_s(attached: Sized) -> float:
     """How long to wait for votes on an ask, by the records that travel with it."""
-    return VOTES_WAIT_S + max(0, len(attached) - FEW_RECORDS) / RECORDS_PER_S
+    return VOTES_WAIT_S + max(0, len(attached) - RECORDS_WITHOUT_EXTRA_WAIT) / RECORDS_PER_S
 
 
 def select_attached_records(
-    intent: VerifiedRecord[Intent], relied: dict[bytes, AnyRecord]
+    intent: VerifiedRecord[Intent], dependency_records: dict[bytes, AnyRecord]
 ) -> tuple[SignedRecord, ...]:
     """The intent and the execution records that an ask relies on, up to the size that is sent with an ask.
 
     Every member already holds most governance records. A voter that lacks a governance record asks for it.
     """
-    records = (relied[i].record for i in sorted(relied))
+    records = (dependency_records[i].record for i in sorted(dependency_records))
     return select_records_within_size(
-        ASK_BYTES_MAX, (intent.record, *(r for r in records if r.kind.log == "execution"))
+        VOTE_REQUEST_BYTES_MAX, (intent.record, *(r for r in records if r.kind.log == "execution"))
     )
 
 
 def select_records_within_size(bytes_max: int, records: Iterable[SignedRecord]) -> tuple[SignedRecord, ...]:
-    """The first records that fit into a part of a frame: at least one, and at most half of `ASK_RECORDS_MAX`."""
+    """The first records that fit into a part of a frame: at least one, and at most half of `VOTE_REQUEST_RECORDS_MAX`."""
     chosen: list[SignedRecord] = []
     size = 0
     for record in records:
         size += len(record.header_bytes) + len(record.body_bytes or b"") + 256
-        if chosen and (size > bytes_max or len(chosen) == ASK_RECORDS_MAX // 2):
+        if chosen and (size > bytes_max or len(chosen) == VOTE_REQUEST_RECORDS_MAX // 2):
             break
         chosen.append(record)
     return tuple(chosen)

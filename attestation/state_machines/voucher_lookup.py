@@ -19,49 +19,54 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def collect_required_voucher_keys(
-    holdings: RecordSet, intent: VerifiedRecord[Intent], t: int
+    record_set: RecordSet, intent: VerifiedRecord[Intent], t: int
 ) -> set[VoucherKey]:
     """The vouchers for the crossings of an intent, and for the crossings that its inputs were made from."""
-    governance = holdings.get_governance()
+    governance = record_set.get_governance()
     if governance is None or not governance.get_active_recognitions(t):
         return set()
-    return {key for _, _, key in iter_crossings_needing_vouchers(intent, intent.body.classes, holdings.get)}
+    return {key for _, _, key in iter_crossings_needing_vouchers(intent, intent.body.classes, record_set.get)}
 
 
-def iter_valid_vouchers(holdings: RecordSet, carrier: str, t: int) -> Iterator[AcceptedVoucher]:
+def iter_valid_vouchers(record_set: RecordSet, carrier: str, t: int) -> Iterator[AcceptedVoucher]:
     """The vouchers of a carrier that count at t, beginning with the one that ends last.
 
     A voucher counts if it names this coalition and carrier, has not ended, and no adverse record strikes it. A quorum
     must have signed it, in a coalition that is recognised at t and whose epochs include the recognised one.
     """
-    governance = holdings.get_governance()
-    unended = [i for end, _, i in reversed(holdings.vouchers.get(carrier, ())) if t < end]
-    for record in (holdings.get(i, Voucher) for i in unended):
-        voucher = accept_voucher(record, governance, holdings.get, t) if record and governance else None
+    governance = record_set.get_governance()
+    unexpired_ids = [i for expiry, _, i in reversed(record_set.vouchers.get(carrier, ())) if t < expiry]
+    for record in (record_set.get(i, Voucher) for i in unexpired_ids):
+        voucher = accept_voucher(record, governance, record_set.get, t) if record and governance else None
         if governance is None or record is None or voucher is None:
             continue
-        if against := holdings.list_adverse_records({record.id, record.body.statement.epoch}):
-            epochs = holdings.get_all(record.body.epochs, RecognizedEpoch)
-            relied = {part.id: part for part in (record, *epochs)}
-            speakers = ReportingRights(governance.epoch, governance.taxonomy)
-            if record.id in evaluate_adverse_records(against, record, None, relied, {}, speakers, t).struck:
+        if adverse := record_set.list_adverse_records({record.id, record.body.statement.epoch}):
+            epochs = record_set.get_all(record.body.epochs, RecognizedEpoch)
+            dependency_records = {part.id: part for part in (record, *epochs)}
+            reporting_rights = ReportingRights(governance.epoch, governance.taxonomy)
+            if (
+                record.id
+                in evaluate_adverse_records(
+                    adverse, record, None, dependency_records, {}, reporting_rights, t
+                ).voided
+            ):
                 continue
         yield voucher
 
 
 def find_covering_vouchers(
-    holdings: RecordSet, keys: Iterable[VoucherKey], t: int
+    record_set: RecordSet, keys: Iterable[VoucherKey], t: int
 ) -> dict[VoucherKey, AcceptedVoucher]:
     """For each of some keys, the voucher that counts at t and ends last, if there is one."""
-    wanted: dict[str, set[VoucherKey]] = {}
+    keys_by_carrier: dict[str, set[VoucherKey]] = {}
     for key in keys:
-        wanted.setdefault(key[0], set()).add(key)
+        keys_by_carrier.setdefault(key[0], set()).add(key)
     vouchers: dict[VoucherKey, AcceptedVoucher] = {}
-    for carrier, lacking in sorted(wanted.items()):
-        for voucher in iter_valid_vouchers(holdings, carrier, t):
-            covered = lacking.intersection(voucher.iter_covered_keys())
+    for carrier, uncovered in sorted(keys_by_carrier.items()):
+        for voucher in iter_valid_vouchers(record_set, carrier, t):
+            covered = uncovered.intersection(voucher.iter_covered_keys())
             vouchers |= dict.fromkeys(sorted(covered), voucher)
-            lacking.difference_update(covered)
-            if not lacking:
+            uncovered.difference_update(covered)
+            if not uncovered:
                 break
     return vouchers

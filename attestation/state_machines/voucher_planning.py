@@ -35,13 +35,20 @@ from comity.protocol.decision_inputs.vouchers import (
     VoucherStatement,
 )
 from comity.protocol.exchange.frames import DeclineFrame, PeerResponse, RecordsFrame, VoucherRequestFrame
-from comity.protocol.limits import ASK_BYTES_MAX, ASK_PAST_S, MEMBERS_MAX, ONWARD_MAX, VOUCHED_MAX, VOUCHER_S
+from comity.protocol.limits import (
+    MEMBERS_MAX,
+    ONWARD_CROSSINGS_MAX,
+    VOTE_REQUEST_BYTES_MAX,
+    VOTE_REQUEST_PAST_S,
+    VOUCHER_S,
+    VOUCHER_VERSIONS_MAX,
+)
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import SignedRecord, peek_record_id
 
-RENEW_S: Final = VOUCHER_S // 2
+RENEW_BEFORE_EXPIRY_S: Final = VOUCHER_S // 2
 """A voucher is renewed when it has so much time left. A region can be without a quorum for as long, unnoticed above."""
-SMALL_MAX: Final = 8
+SURPLUS_VOUCHERS_MAX: Final = 8
 """Vouchers that a carrier keeps beyond the fewest possible. An ask names at most 256 records, for all carriers."""
 RESENDS_MAX: Final = 16
 """Times that one member is sent records which it lacks. Each brings a megabyte, or one more generation of ancestors."""
@@ -66,69 +73,71 @@ class PendingVoucher:
         declined: by member, the code with which it has declined. Empty for a member that is ready, and was not asked.
     """
 
-    holdings: RecordSet
+    record_set: RecordSet
     epoch: EpochState
     request: VoucherRequestFrame
-    words: dict[str, VoucherSignature] = field(default_factory=dict[str, VoucherSignature])
+    signatures: dict[str, VoucherSignature] = field(default_factory=dict[str, VoucherSignature])
     declined: dict[str, str] = field(default_factory=dict[str, str])
     _resent: Counter[str] = field(default_factory=Counter[str])
     _sent: dict[str, set[bytes]] = field(default_factory=dict[str, set[bytes]])
 
     @property
     def is_complete(self) -> bool:
-        return len(self.words) >= self.epoch.quorum
+        return len(self.signatures) >= self.epoch.quorum
 
-    def handle_response(self, member: str, answer: PeerResponse) -> VoucherRequestFrame | None:
+    def handle_response(self, member: str, response: PeerResponse) -> VoucherRequestFrame | None:
         """Take a member's answer. Returns the request once more if the member lacks records that are held.
 
         A signature counts if it is that member's, on this statement, and the quorum still lacks one. Any other answer
         is noted as a decline. No record is sent twice, and a member gets at most `RESENDS_MAX` further requests.
         """
-        if isinstance(answer, RecordsFrame) and len(answer.records) == len(
+        if isinstance(response, RecordsFrame) and len(response.records) == len(
             VoucherSignature.__struct_fields__
         ):
-            word = VoucherSignature(*answer.records)
+            signature = VoucherSignature(*response.records)
             signer = (
-                verify_voucher_signature(word, self.request.statement, self.epoch)
-                if _is_signature_decodable(word)
+                verify_voucher_signature(signature, self.request.statement, self.epoch)
+                if _is_signature_decodable(signature)
                 else None
             )
             if signer is not None and signer.member == member and not self.is_complete:
-                self.words[member] = word
+                self.signatures[member] = signature
                 return None
-        self.declined[member] = answer.code if isinstance(answer, DeclineFrame) else "answer_unreadable"
+        self.declined[member] = response.code if isinstance(response, DeclineFrame) else "answer_unreadable"
         self._resent[member] += 1
-        if not isinstance(answer, DeclineFrame) or self._resent[member] > RESENDS_MAX:
+        if not isinstance(response, DeclineFrame) or self._resent[member] > RESENDS_MAX:
             return None
         sent = self._sent.setdefault(member, set())
         records = select_records_within_size(
-            ASK_BYTES_MAX, self._iter_records_to_resend(answer.missing, set(sent))
+            VOTE_REQUEST_BYTES_MAX, self._iter_records_to_resend(response.missing, set(sent))
         )
         sent.update(record.id for record in records)
-        again = msgspec.structs.replace(self.request, records=tuple(record.to_bytes() for record in records))
-        return again if records else None
+        retry_request = msgspec.structs.replace(
+            self.request, records=tuple(record.to_bytes() for record in records)
+        )
+        return retry_request if records else None
 
     def _iter_records_to_resend(self, missing: Iterable[bytes], known: set[bytes]) -> Iterator[SignedRecord]:
         """The missing records with those that check them, each once. Many versions can share one permit."""
-        for held in filter(None, (self.holdings.get(i) for i in missing if i not in known)):
-            for record in collect_verification_records(self.holdings, held.id) or [held.record]:
+        for requested in filter(None, (self.record_set.get(i) for i in missing if i not in known)):
+            for record in collect_verification_records(self.record_set, requested.id) or [requested.record]:
                 if record.id not in known:
                     known.add(record.id)
                     yield record
 
     def describe_missing_signatures(self) -> Cause:
         """Say whose words are missing, each with the code of its answer. No record has this cause, so it names all."""
-        unsigned = self.epoch.members.keys() - self.words.keys()
+        unsigned = self.epoch.members.keys() - self.signatures.keys()
         absent = sorted(name for name in unsigned if self.declined.get(name) != "")
         members = ", ".join(f"{name} ({self.declined.get(name, 'silent')})" for name in absent)
         names = {"coalition": self.epoch.body.coalition_name, "members": members}
         return Cause("voucher_votes_missing", parameters={**names, "quorum": self.epoch.quorum})
 
 
-def _is_signature_decodable(word: VoucherSignature) -> bool:
+def _is_signature_decodable(signature: VoucherSignature) -> bool:
     """Whether the members above can read a word. A padded one would make the whole voucher unreadable."""
     try:
-        msgspec.msgpack.decode(msgspec.msgpack.encode(word), type=VoucherSignature)
+        msgspec.msgpack.decode(msgspec.msgpack.encode(signature), type=VoucherSignature)
     except msgspec.ValidationError:
         return False
     return True
@@ -140,7 +149,7 @@ class VoucherPlanner:
 
     lower: RecordSet
     upper: RecordSet
-    author: SigningIdentity
+    identity: SigningIdentity
 
     def check_crossings(self, crossings: Iterable[VoucherCandidate], now: int) -> dict[bytes, CrossingCheck]:
         """Check crossings as the other members will. Returns the results by entry.
@@ -151,7 +160,7 @@ class VoucherPlanner:
         governance, to = self.lower.get_governance(), self.upper.epoch.coalition
         if governance is None:
             return {}
-        checker = VoucherChecker(self.lower, governance, self.author.member, now)
+        checker = VoucherChecker(self.lower, governance, self.identity.member, now)
         destinations = self._list_onward_destinations(now)
         checks: dict[bytes, CrossingCheck] = {}
         for crossing in crossings:
@@ -178,13 +187,16 @@ class VoucherPlanner:
         ):
             body = transition.body
             if body.to is not None and body.type == "cross" and now < body.not_after:
-                wanted = Destination(body.to, body.asset, body.purpose)
-                by_member.setdefault(transition.member, []).append(wanted)
-        share = ONWARD_MAX // MEMBERS_MAX
+                destination = Destination(body.to, body.asset, body.purpose)
+                by_member.setdefault(transition.member, []).append(destination)
+        share = ONWARD_CROSSINGS_MAX // MEMBERS_MAX
         return {to for member in self.upper.epoch.members for to in by_member.get(member, [])[:share]}
 
     def build_voucher_revocations(
-        self, looked: Mapping[bytes, CrossingCheck], now: int, doubted: Container[bytes] = ()
+        self,
+        checks_by_entry: Mapping[bytes, CrossingCheck],
+        now: int,
+        doubtful_vouchers: Container[bytes] = (),
     ) -> list[SignedRecord]:
         """Revoke this member's vouchers that have an entry with an objection, or a destination without agreement.
 
@@ -194,29 +206,33 @@ class VoucherPlanner:
             doubted: vouchers that are also revoked if one of their entries was not checked.
         """
         body, revocations = Revocation(NO_SALT, "no_longer_vouched"), list[SignedRecord]()
-        for voucher in iter_valid_vouchers(self.upper, self.author.member, now):
+        for voucher in iter_valid_vouchers(self.upper, self.identity.member, now):
             statement = voucher.record.body.statement
-            checks = (looked[entry] for entry in statement.entries if entry in looked)
-            is_lost = voucher.record.id in doubted and not looked.keys() >= set(statement.entries)
-            if is_lost or any(
+            checks = (checks_by_entry[entry] for entry in statement.entries if entry in checks_by_entry)
+            is_unverified = voucher.record.id in doubtful_vouchers and not checks_by_entry.keys() >= set(
+                statement.entries
+            )
+            if is_unverified or any(
                 check.objection or not check.onward.issuperset(statement.onward) for check in checks
             ):
                 revocations.append(
-                    self.author.create_record("revocation", body, now, subject=(voucher.record.id,))
+                    self.identity.create_record("revocation", body, now, subject=(voucher.record.id,))
                 )
         return revocations
 
-    def plan_vouchers(self, looked: Mapping[bytes, CrossingCheck], now: int) -> list[PendingVoucher]:
+    def plan_vouchers(self, checks_by_entry: Mapping[bytes, CrossingCheck], now: int) -> list[PendingVoucher]:
         """The statements to collect: for vouchers that are missing or end soon, and for all if many are small."""
-        member, lower = self.author.member, self.lower.epoch.coalition
-        sound = {entry: check for entry, check in looked.items() if check.objection is None}
-        held = find_covering_vouchers(self.upper, ((member, lower, entry) for entry in sound), now)
-        batches = list(_batch_crossings(sound))
-        if len({voucher.record.id for voucher in held.values()}) <= len(batches) + SMALL_MAX:
-            due = dict(sound)
-            for (_, _, entry), voucher in held.items():
+        member, lower = self.identity.member, self.lower.epoch.coalition
+        valid_checks = {entry: check for entry, check in checks_by_entry.items() if check.objection is None}
+        existing = find_covering_vouchers(self.upper, ((member, lower, entry) for entry in valid_checks), now)
+        batches = list(_batch_crossings(valid_checks))
+        if len({voucher.record.id for voucher in existing.values()}) <= len(batches) + SURPLUS_VOUCHERS_MAX:
+            due = dict(valid_checks)
+            for (_, _, entry), voucher in existing.items():
                 statement = voucher.record.body.statement
-                if now + RENEW_S < statement.not_after and sound[entry].onward == frozenset(statement.onward):
+                if now + RENEW_BEFORE_EXPIRY_S < statement.not_after and valid_checks[
+                    entry
+                ].onward == frozenset(statement.onward):
                     del due[entry]
             batches = list(_batch_crossings(due))
         return [self._build_pending_voucher(batch, now) for batch in batches]
@@ -224,31 +240,28 @@ class VoucherPlanner:
     def _build_pending_voucher(self, batch: Mapping[bytes, CrossingCheck], now: int) -> PendingVoucher:
         epoch, onward = self.lower.epoch, tuple(sorted(next(iter(batch.values())).onward))
         # The clocks of the others may be behind.
-        end = now + VOUCHER_S - ASK_PAST_S
-        to, member = self.upper.epoch.coalition, self.author.member
-        statement = VoucherStatement(epoch.coalition, epoch.id, to, member, tuple(batch), end, onward)
-        below = select_records_within_size(
-            ASK_BYTES_MAX, {record for check in batch.values() for record in check.vouchers}
+        expires_at = now + VOUCHER_S - VOTE_REQUEST_PAST_S
+        to, member = self.upper.epoch.coalition, self.identity.member
+        statement = VoucherStatement(epoch.coalition, epoch.id, to, member, tuple(batch), expires_at, onward)
+        supporting_records = select_records_within_size(
+            VOTE_REQUEST_BYTES_MAX, {record for check in batch.values() for record in check.vouchers}
         )
         crossings = tuple(check.crossing for check in batch.values())
-        records = sorted(record.to_bytes() for record in below)
+        records = sorted(record.to_bytes() for record in supporting_records)
         return PendingVoucher(self.lower, epoch, VoucherRequestFrame(statement, crossings, tuple(records)))
 
-    def assemble_voucher(self, collection: PendingVoucher, now: int) -> list[SignedRecord]:
+    def assemble_voucher(self, pending: PendingVoucher, now: int) -> list[SignedRecord]:
         """The voucher of a complete collection, after the epochs that it needs."""
-        chain = self._build_recognized_epoch_records(now)[: collection.epoch.number + 1]
-        words = tuple(collection.words[member] for member in sorted(collection.words))
-        body = Voucher(NO_SALT, collection.request.statement, words, tuple(link.id for link in chain))
-        return [
-            *chain,
-            self.author.create_record("voucher", body, now, subject=(collection.epoch.coalition,)),
-        ]
+        chain = self._build_recognized_epoch_records(now)[: pending.epoch.number + 1]
+        signatures = tuple(pending.signatures[member] for member in sorted(pending.signatures))
+        body = Voucher(NO_SALT, pending.request.statement, signatures, tuple(link.id for link in chain))
+        return [*chain, self.identity.create_record("voucher", body, now, subject=(pending.epoch.coalition,))]
 
     def list_unpublished_epochs(self, now: int) -> list[SignedRecord]:
         """The epochs that the upper coalition lacks from this member. It learns of none before the first voucher."""
         lower = self.lower.epoch.coalition
         is_known = any(
-            peek_record_id(held.body.epoch) == lower for held in self.upper.list_by_type(RecognizedEpoch)
+            peek_record_id(record.body.epoch) == lower for record in self.upper.list_by_type(RecognizedEpoch)
         )
         return (
             [link for link in self._build_recognized_epoch_records(now) if link.id not in self.upper.state]
@@ -257,29 +270,38 @@ class VoucherPlanner:
         )
 
     def _build_recognized_epoch_records(self, now: int) -> list[SignedRecord]:
-        own = (link for link in self.upper.list_by_type(RecognizedEpoch) if link.member == self.author.member)
-        brought = {link.body.epoch: link.record for link in own}
+        own = (
+            link for link in self.upper.list_by_type(RecognizedEpoch) if link.member == self.identity.member
+        )
+        published = {link.body.epoch: link.record for link in own}
         chain: list[SignedRecord] = []
         for state in self.lower.epochs.values():
             epoch, before = state.verified.record.to_bytes(), state.body.previous
             body = RecognizedEpoch(NO_SALT, epoch, tuple(commit.to_bytes() for commit in state.commits))
             subject = (before,) if before is not None else ()
             chain.append(
-                brought.get(epoch)
-                or self.author.create_record("recognised_epoch", body, now, subject=subject)
+                published.get(epoch)
+                or self.identity.create_record("recognised_epoch", body, now, subject=subject)
             )
         return chain
 
 
-def _batch_crossings(looked: Mapping[bytes, CrossingCheck]) -> Iterator[dict[bytes, CrossingCheck]]:
+def _batch_crossings(checks_by_entry: Mapping[bytes, CrossingCheck]) -> Iterator[dict[bytes, CrossingCheck]]:
     """Divide crossings among statements. Those of one statement have the same destinations, and fit into a frame."""
     batch, onward, versions, size = dict[bytes, CrossingCheck](), frozenset[Destination](), 0, 0
-    for entry, check in sorted(looked.items(), key=lambda item: (sorted(item[1].onward), item[0])):
-        more, larger = len(check.crossing.versions), len(encode(check.crossing))
-        is_full = versions + more > VOUCHED_MAX or size + larger > ASK_BYTES_MAX
+    for entry, check in sorted(checks_by_entry.items(), key=lambda item: (sorted(item[1].onward), item[0])):
+        added_versions, added_bytes = len(check.crossing.versions), len(encode(check.crossing))
+        is_full = (
+            versions + added_versions > VOUCHER_VERSIONS_MAX or size + added_bytes > VOTE_REQUEST_BYTES_MAX
+        )
         if batch and (check.onward != onward or is_full):
             yield batch
             batch, versions, size = {}, 0, 0
-        batch[entry], onward, versions, size = check, check.onward, versions + more, size + larger
+        batch[entry], onward, versions, size = (
+            check,
+            check.onward,
+            versions + added_versions,
+            size + added_bytes,
+        )
     if batch:
         yield batch

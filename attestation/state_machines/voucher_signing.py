@@ -40,7 +40,7 @@ from comity.protocol.decision_inputs.vouchers import (
     is_placeholder_owner,
 )
 from comity.protocol.exchange.frames import DeclineFrame
-from comity.protocol.limits import LACKED_IDS_MAX, VOUCHED_MAX, VOUCHER_S
+from comity.protocol.limits import MISSING_IDS_MAX, VOUCHER_S, VOUCHER_VERSIONS_MAX
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import is_pattern_within
 from comity.protocol.serialization.verified import VerifiedRecord
@@ -49,14 +49,20 @@ _CrossingVoucher = tuple[str, AcceptedVoucher | Finding | None]
 """A stand-in with the voucher of one crossing, or why that is missing. None if the crossing cannot have one."""
 
 
-def build_vouched_state(holdings: RecordSet, governance: Governance, made: VerifiedInput) -> GovernanceState:
+def build_vouched_state(
+    record_set: RecordSet, governance: Governance, verified_input: VerifiedInput
+) -> GovernanceState:
     """The state of a version as a voucher states it: without classes of authority, and without names of assets."""
-    relied, _ = collect_lineage((made.actuation.id,), holdings.get)
-    classed: dict[tuple[str, str], set[bytes]] = {}
-    for (name, _), keys in collect_input_column_classes(governance, [made], relied).items():
-        classed.setdefault((name, ""), set()).update(keys)
-    columns = pack_column_classes(governance, classed)
-    return msgspec.structs.replace(made.state, authority_classes=(), column_classes=columns, vouched=False)
+    dependency_records, _ = collect_lineage((verified_input.actuation.id,), record_set.get)
+    keys_by_label: dict[tuple[str, str], set[bytes]] = {}
+    for (name, _), keys in collect_input_column_classes(
+        governance, [verified_input], dependency_records
+    ).items():
+        keys_by_label.setdefault((name, ""), set()).update(keys)
+    columns = pack_column_classes(governance, keys_by_label)
+    return msgspec.structs.replace(
+        verified_input.state, authority_classes=(), column_classes=columns, vouched=False
+    )
 
 
 class VoucherChecker:
@@ -68,12 +74,12 @@ class VoucherChecker:
     """
 
     def __init__(self, holdings: RecordSet, governance: Governance, carrier: str, t: int) -> None:
-        self._holdings, self._governance, self._carrier, self._t = holdings, governance, carrier, t
+        self._record_set, self._governance, self._carrier, self._t = holdings, governance, carrier, t
         self.missing: set[bytes] = set()
         self.vouchers: dict[bytes, SignedRecord] = {}
-        self._agrees: dict[tuple[str, Destination], bool] = {}
-        self._below: dict[frozenset[object], list[_CrossingVoucher]] = {}
-        self._standing: dict[str, dict[VoucherKey, AcceptedVoucher]] = {}
+        self._consent_cache: dict[tuple[str, Destination], bool] = {}
+        self._upstream_cache: dict[frozenset[object], list[_CrossingVoucher]] = {}
+        self._valid_vouchers: dict[str, dict[VoucherKey, AcceptedVoucher]] = {}
 
     def find_objection(self, crossing: VoucherCandidate, to: bytes) -> Finding | None:
         """The objection to a crossing; None if its versions are valid, sound and as stated, and all owners agree.
@@ -81,35 +87,37 @@ class VoucherChecker:
         A version is unsound if a finding or a mark counts against it or a direct input. The carrier agrees by asking, a
         member by a `cross` transition in force, and a stand-in if all of its vouchers list the destination as onward.
         """
-        holdings, governance = self._holdings, self._governance
-        relied, lacking = collect_lineage(crossing.versions, holdings.get)
-        self.missing.update(lacking)
-        certificates = PermitCheckCache(relied)
+        record_set, governance = self._record_set, self._governance
+        dependency_records, missing_ids = collect_lineage(crossing.versions, record_set.get)
+        self.missing.update(missing_ids)
+        permit_cache = PermitCheckCache(dependency_records)
         for version in crossing.versions:
-            checked = verify_input(version, certificates, governance.epochs, governance.edition)
+            checked = verify_input(version, permit_cache, governance.epochs, governance.edition)
             if isinstance(checked, Finding):
                 return checked
             # Its owners may not have seen this version yet, and then its own mark is still to come.
             if any(
-                is_invalidated_or_tainted(holdings, i, self._t)
+                is_invalidated_or_tainted(record_set, i, self._t)
                 for i in (version, *checked.actuation.body.inputs)
             ):
                 return refuse("version_unsound", **build_version_parameters(checked.actuation))
-            state = build_vouched_state(holdings, governance, checked)
+            state = build_vouched_state(record_set, governance, checked)
             # A policy may have taken a class off a column since the crossing. Its voucher can still be renewed.
             as_crossed = msgspec.structs.replace(state, column_classes=crossing.state.column_classes)
             if as_crossed != crossing.state or not is_at_least_as_restrictive(crossing.state, state):
                 return refuse("state_differs", **build_version_parameters(checked.actuation))
         destination = Destination(to, crossing.asset, crossing.purpose)
         if owners := self.list_nonconsenting_owners(crossing.versions, crossing.state.owners, destination):
-            lack = self.find_missing_voucher(crossing.versions, owners[0])
-            return lack or defer("owner_not_agreed", member=owners[0], asset=crossing.asset, to=to.hex())
+            problem = self.find_missing_voucher(crossing.versions, owners[0])
+            return problem or defer("owner_not_agreed", member=owners[0], asset=crossing.asset, to=to.hex())
         return None
 
     def find_missing_voucher(self, versions: tuple[bytes, ...], owner: str) -> Finding | None:
         """A missing voucher behind a stand-in. Without it, nobody here knows what its owners agree to."""
-        behind = self._collect_upstream_vouchers(versions) if is_placeholder_owner(owner) else ()
-        return next((lack for name, lack in behind if name == owner and isinstance(lack, Finding)), None)
+        upstream = self._collect_upstream_vouchers(versions) if is_placeholder_owner(owner) else ()
+        return next(
+            (problem for name, problem in upstream if name == owner and isinstance(problem, Finding)), None
+        )
 
     def list_nonconsenting_owners(
         self, versions: tuple[bytes, ...], owners: Iterable[str], to: Destination
@@ -123,16 +131,18 @@ class VoucherChecker:
 
     def _has_consented(self, owner: str, versions: tuple[bytes, ...], to: Destination) -> bool:
         if is_placeholder_owner(owner) and not was_member(self._governance.epochs.values(), owner):
-            behind = [voucher for name, voucher in self._collect_upstream_vouchers(versions) if name == owner]
-            return bool(behind) and all(
+            upstream = [
+                voucher for name, voucher in self._collect_upstream_vouchers(versions) if name == owner
+            ]
+            return bool(upstream) and all(
                 isinstance(voucher, AcceptedVoucher) and _allows_destination(voucher, to)
-                for voucher in behind
+                for voucher in upstream
             )
-        if (owner, to) not in self._agrees:
-            self._agrees[owner, to] = allows_transfer(
-                self._holdings, owner, to.to, to.asset, to.purpose, self._t
+        if (owner, to) not in self._consent_cache:
+            self._consent_cache[owner, to] = allows_transfer(
+                self._record_set, owner, to.to, to.asset, to.purpose, self._t
             )
-        return self._agrees[owner, to]
+        return self._consent_cache[owner, to]
 
     def _collect_upstream_vouchers(self, versions: tuple[bytes, ...]) -> list[_CrossingVoucher]:
         """The stand-ins that own some versions, each with the vouchers of its crossings.
@@ -141,31 +151,35 @@ class VoucherChecker:
         ancestor is not held. The vouchers are also added to `self.vouchers`.
         """
         # The partitions of one step have the same ancestors, so thousands of them cost one search.
-        records = ((version, self._holdings.get(version, MaterializationRecord)) for version in versions)
+        records = ((version, self._record_set.get(version, MaterializationRecord)) for version in versions)
         steps = frozenset(
-            (held.body.intent, held.body.asset, _has_placeholder_owner(held)) if held else i
-            for i, held in records
+            (found.body.intent, found.body.asset, _has_placeholder_owner(found)) if found else i
+            for i, found in records
         )
-        if steps not in self._below:
+        if steps not in self._upstream_cache:
             distinct: dict[object, _CrossingVoucher] = {}
             for owner, asset, key in self._list_upstream_crossings(versions):
                 voucher = self._find_voucher(key, asset) if key else None
                 identity = voucher.record.id if isinstance(voucher, AcceptedVoucher) else voucher is None
                 distinct[owner, identity] = owner, voucher
-            self._below[steps] = list(distinct.values())
-        held = (voucher.record for _, voucher in self._below[steps] if isinstance(voucher, AcceptedVoucher))
-        self.vouchers |= {record.id: record.record for record in held}
-        return self._below[steps]
+            self._upstream_cache[steps] = list(distinct.values())
+        found = (
+            voucher.record
+            for _, voucher in self._upstream_cache[steps]
+            if isinstance(voucher, AcceptedVoucher)
+        )
+        self.vouchers |= {record.id: record.record for record in found}
+        return self._upstream_cache[steps]
 
     def _find_voucher(self, key: VoucherKey, asset: str) -> AcceptedVoucher | Finding:
         """The voucher that counts for a key and ends last. Each carrier's vouchers are read once."""
         carrier, coalition, _ = key
-        if carrier not in self._standing:
-            standing = reversed(list(iter_valid_vouchers(self._holdings, carrier, self._t)))
-            self._standing[carrier] = {
-                covered: held for held in standing for covered in held.iter_covered_keys()
+        if carrier not in self._valid_vouchers:
+            valid_vouchers = reversed(list(iter_valid_vouchers(self._record_set, carrier, self._t)))
+            self._valid_vouchers[carrier] = {
+                covered: found for found in valid_vouchers for covered in found.iter_covered_keys()
             }
-        if (voucher := self._standing[carrier].get(key)) is not None:
+        if (voucher := self._valid_vouchers[carrier].get(key)) is not None:
             return voucher
         if (recognition := self._governance.get_active_recognitions(self._t).get(coalition)) is None:
             return defer("input_not_vouched", input=asset)
@@ -175,27 +189,31 @@ class VoucherChecker:
         self, versions: tuple[bytes, ...]
     ) -> list[tuple[str, str, VoucherKey | None]]:
         """The stand-in, output and key of the ancestors' crossings. If an ancestor is missing, none is known."""
-        crossed, ahead, is_whole = list[tuple[str, str, VoucherKey | None]](), list(versions), True
+        upstream_crossings, to_visit, is_complete = (
+            list[tuple[str, str, VoucherKey | None]](),
+            list(versions),
+            True,
+        )
         seen: set[object] = set(versions)
-        while ahead:
-            record = self._holdings.get(version := ahead.pop(), MaterializationRecord)
+        while to_visit:
+            record = self._record_set.get(version := to_visit.pop(), MaterializationRecord)
             if record is not None and not _has_placeholder_owner(record):
                 continue
-            intent = self._holdings.get(record.body.intent, Intent) if record is not None else None
+            intent = self._record_set.get(record.body.intent, Intent) if record is not None else None
             if record is None or intent is None:
                 self.missing.add(version)
-                is_whole = False
+                is_complete = False
             elif (intent.id, record.body.asset) not in seen:
                 seen.add((intent.id, record.body.asset))
                 for group in list_groups_with_ancestors(intent.body, record.body.asset):
-                    ahead += (input_id for input_id in group.collect_input_ids() if input_id not in seen)
+                    to_visit += (input_id for input_id in group.collect_input_ids() if input_id not in seen)
                     seen.update(group.collect_input_ids())
                     for crossing in group.crossings:
                         key = compute_voucher_key(intent, group, crossing)
                         for owner in filter(is_placeholder_owner, crossing.state.owners):
                             owners_key = key if key and is_placeholder_owner(owner, key[1]) else None
-                            crossed.append((owner, group.asset, owners_key))
-        return crossed if is_whole else []
+                            upstream_crossings.append((owner, group.asset, owners_key))
+        return upstream_crossings if is_complete else []
 
 
 def _has_placeholder_owner(version: VerifiedRecord[MaterializationRecord]) -> bool:
@@ -204,17 +222,17 @@ def _has_placeholder_owner(version: VerifiedRecord[MaterializationRecord]) -> bo
     )
 
 
-def _allows_destination(voucher: AcceptedVoucher, wanted: Destination) -> bool:
+def _allows_destination(voucher: AcceptedVoucher, destination: Destination) -> bool:
     return any(
-        onward.to == wanted.to
-        and is_pattern_within(wanted.asset, onward.asset)
-        and onward.purpose in ("", wanted.purpose)
+        onward.to == destination.to
+        and is_pattern_within(destination.asset, onward.asset)
+        and onward.purpose in ("", destination.purpose)
         for onward in voucher.record.body.statement.onward
     )
 
 
 def find_reason_to_decline(
-    holdings: RecordSet, statement: VoucherStatement, crossings: Sequence[VoucherCandidate], now: int
+    record_set: RecordSet, statement: VoucherStatement, crossings: Sequence[VoucherCandidate], now: int
 ) -> DeclineFrame | None:
     """Why a member does not sign a statement; None if its records speak for it.
 
@@ -222,7 +240,7 @@ def find_reason_to_decline(
     must be valid, sound and as stated. All owners but the carrier must agree to the crossing and each onward
     destination.
     """
-    governance, epoch = holdings.get_governance(), holdings.epoch
+    governance, epoch = record_set.get_governance(), record_set.epoch
     if governance is None:
         return DeclineFrame("governance_missing")
     if (statement.coalition, statement.epoch) != (epoch.coalition, epoch.id):
@@ -233,12 +251,12 @@ def find_reason_to_decline(
         )
     count = sum(len(crossing.versions) for crossing in crossings)
     entries = (crossing.compute_entry_digest(statement.to) for crossing in crossings)
-    is_whole = count <= VOUCHED_MAX and statement.entries == tuple(entries)
-    if not is_whole or statement.carrier not in epoch.members:
+    is_complete = count <= VOUCHER_VERSIONS_MAX and statement.entries == tuple(entries)
+    if not is_complete or statement.carrier not in epoch.members:
         return DeclineFrame(
             "not_vouched", "the statement does not match these transfers, or its carrier is not a member"
         )
-    checker = VoucherChecker(holdings, governance, statement.carrier, now)
+    checker = VoucherChecker(record_set, governance, statement.carrier, now)
     findings = (checker.find_objection(crossing, statement.to) for crossing in crossings)
     objections = [finding.cause.code for finding in findings if finding]
     objections += (
@@ -248,16 +266,20 @@ def find_reason_to_decline(
         if checker.list_nonconsenting_owners(crossing.versions, crossing.state.owners, onward)
     )
     if objections and checker.missing:
-        return DeclineFrame("records_missing", missing=tuple(sorted(checker.missing))[:LACKED_IDS_MAX])
+        return DeclineFrame("records_missing", missing=tuple(sorted(checker.missing))[:MISSING_IDS_MAX])
     return DeclineFrame("not_vouched", objections[0]) if objections else None
 
 
 def sign_voucher_statement(
-    author: SigningIdentity, statement: VoucherStatement, count: int, now: int
+    identity: SigningIdentity, statement: VoucherStatement, count: int, now: int
 ) -> SignedRecord:
     """Sign a statement about a number of versions. The caller stores the observation before it answers."""
-    about: dict[str, Parameter] = {"carrier": statement.carrier, "to": statement.to.hex(), "versions": count}
-    body = Observation(NO_SALT, VOUCHED, not_after=statement.not_after, parameters=about)
-    return author.create_record(
+    parameters: dict[str, Parameter] = {
+        "carrier": statement.carrier,
+        "to": statement.to.hex(),
+        "versions": count,
+    }
+    body = Observation(NO_SALT, VOUCHED, not_after=statement.not_after, parameters=parameters)
+    return identity.create_record(
         "observation", body, now, subject=(statement.compute_digest(),), outcome="observed"
     )

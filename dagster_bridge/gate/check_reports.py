@@ -26,7 +26,7 @@ from comity.steps.tables.formats import build_unwritable_error
 
 CHECK_NAME_MAX: Final = 255
 """Characters of a check's name in a record."""
-_CURE: Final = (
+_REMEDY: Final = (
     "To have a result recorded, return an AssetCheckResult from an @asset_check that loads the asset, or"
     " set the asset's location in its `comity/data` metadata. To block a version manually, run `comity"
     " invalidate`."
@@ -43,11 +43,11 @@ class CheckReporter:
 
     client: NodeClient
     reads: dict[AssetPartitionKey, str]
-    makes: frozenset[str] = frozenset()
+    output_assets: frozenset[str] = frozenset()
     written: dict[AssetPartitionKey, str] = field(default_factory=dict[AssetPartitionKey, str])
     realm: str = ""
     """The preview that the step runs in, if any."""
-    _waiting: list[CheckRequest] = field(default_factory=list[CheckRequest])
+    _pending: list[CheckRequest] = field(default_factory=list[CheckRequest])
     """Results for versions that are not made yet."""
     _failed_blocking: dict[str, str] = field(default_factory=dict[str, str])
     """By asset: the first blocking check among the waiting results that has failed with severity `ERROR`."""
@@ -57,29 +57,34 @@ class CheckReporter:
 
         A result for an asset that this op makes is about its new versions, and waits until one is written. A result
         for another asset is reported at once for each version that the step has read or written.
-        If a waiting check blocks and has failed with severity `ERROR`, `require_none_bars` raises for its asset.
+        If a waiting check blocks and has failed with severity `ERROR`, `require_no_blocking_failure` raises for its asset.
 
         Raises:
             NodeUnavailable: the node does not record a failed check. For a passed check, that is only a warning.
         """
         key, passed = evaluation.asset_key, evaluation.passed
         only_warns, asset = evaluation.severity == dg.AssetCheckSeverity.WARN, get_step_asset_id(context, key)
-        name, named = evaluation.check_name[:CHECK_NAME_MAX], get_check_partition(evaluation)
-        form = CheckRequest(asset, "", name, passed, named, severity="warn" if only_warns else "error")
+        name, checked_partition = evaluation.check_name[:CHECK_NAME_MAX], get_check_partition(evaluation)
+        request = CheckRequest(
+            asset, "", name, passed, checked_partition, severity="warn" if only_warns else "error"
+        )
         if _is_for_older_materialization(context, evaluation):
             return False
-        is_new = asset in self.makes and named in ("", *list_output_partitions(context, key))
-        versions = self._find_checked_versions(form, is_new=is_new)
+        is_new = asset in self.output_assets and checked_partition in (
+            "",
+            *list_output_partitions(context, key),
+        )
+        versions = self._find_checked_versions(request, is_new=is_new)
         for partition, version in versions:
-            self._send_result(context, replace(form, partition=partition, actuation=version))
+            self._send_result(context, replace(request, partition=partition, actuation=version))
         if versions:
             return True
         if not is_new or not _is_for_own_output(context, evaluation):
             return False
-        self._waiting.append(form)
+        self._pending.append(request)
         has_failed = not passed and not only_warns
         if has_failed and is_blocking_check(context, evaluation):
-            self._failed_blocking.setdefault(asset, form.check)
+            self._failed_blocking.setdefault(asset, request.check)
         return True
 
     def require_no_blocking_failure(self, asset: str) -> None:
@@ -92,27 +97,29 @@ class CheckReporter:
     def report_pending_results(self, asset: str, partition: str, version: str) -> None:
         """Report the results that waited for this version. Raises `NodeUnavailable` as `look`."""
         self.written[AssetPartitionKey(asset, partition)] = version
-        for form in self._waiting:
-            if form.asset == asset and form.partition in ("", partition):
-                self._send_result(None, replace(form, partition=partition, actuation=version))
+        for request in self._pending:
+            if request.asset == asset and request.partition in ("", partition):
+                self._send_result(None, replace(request, partition=partition, actuation=version))
 
-    def _find_checked_versions(self, form: CheckRequest, *, is_new: bool) -> list[tuple[str, str]]:
+    def _find_checked_versions(self, request: CheckRequest, *, is_new: bool) -> list[tuple[str, str]]:
         """The partition and the record's id of each version that a result is about."""
         versions = self.written if is_new else {**self.reads, **self.written}
-        of_asset = ((part, version) for (name, part), version in versions.items() if name == form.asset)
-        return sorted((part, version) for part, version in of_asset if form.partition in ("", part))
+        asset_versions = (
+            (part, version) for (name, part), version in versions.items() if name == request.asset
+        )
+        return sorted((part, version) for part, version in asset_versions if request.partition in ("", part))
 
-    def _send_result(self, context: StepExecutionContext | None, form: CheckRequest) -> None:
+    def _send_result(self, context: StepExecutionContext | None, request: CheckRequest) -> None:
         """Send a result to the node. If the node does not record it, only a failed check stops the step."""
         try:
-            self.client.record_check(replace(form, realm=self.realm))
+            self.client.record_check(replace(request, realm=self.realm))
         except NodeError as exc:
-            if not form.passed:
-                what = f"Cannot record that check {form.check} failed for {form.asset}"
+            if not request.passed:
+                what = f"Cannot record that check {request.check} failed for {request.asset}"
                 raise build_node_unavailable_error(what, exc) from exc
             if context is not None:
                 # The run can go on: a check that passed bars nobody.
-                context.log.warning("Comity: Could not record that check %s passed: %s", form.check, exc)
+                context.log.warning("Comity: Could not record that check %s passed: %s", request.check, exc)
 
 
 def iter_check_evaluations(
@@ -130,20 +137,20 @@ def iter_check_evaluations(
         except DagsterInvariantViolationError:
             # Dagster raises the same error, except for an observable source asset: there it drops the result.
             context.log.warning(
-                "Comity: Ignoring a check result, because the step declares no matching check. %s", _CURE
+                "Comity: Ignoring a check result, because the step declares no matching check. %s", _REMEDY
             )
 
 
 def log_unrecorded_check(context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> None:
     """Say in the step's log that a result is not recorded. For a failed check, that is a warning."""
-    say = context.log.info if evaluation.passed else context.log.warning
-    say(
+    log_message = context.log.info if evaluation.passed else context.log.warning
+    log_message(
         "Comity: Check %s on %s %s, but the result was not recorded, because this step neither verified nor"
         " wrote the version that was checked. %s",
         evaluation.check_name,
         evaluation.asset_key.to_user_string(),
         "passed" if evaluation.passed else "failed",
-        _CURE,
+        _REMEDY,
     )
 
 

@@ -54,7 +54,7 @@ def check_output_for_copies(
     Nothing is compared unless a loaded input has a classed column. Classed values in an unnamed index or a column's
     name, or withheld values mixed with others, raise `WriteRefused`.
     """
-    name, intent_before = "/".join(key.path), step.answer.intent
+    name, intent_before = "/".join(key.path), step.response.intent
 
     def extract_tables(value: object) -> object:
         from comity.steps.tables.table_inspection import inspect_table_value
@@ -62,24 +62,24 @@ def check_output_for_copies(
         if is_engine_output(step, context, key, value) and not isinstance(value, Query):
             with step.tables.open_table(context, key) as target:
                 return load_comparison_sample(target)
-        manager, place = (
+        manager, location = (
             get_output_manager(context, output.output_name),
             step.get_declared_location(context, key),
         )
         tables: dict[str | None, object] = {
             None: manager.described(value) if isinstance(manager, VerifyingIOManager) else value
         }
-        if place is not None and not isinstance(place, Table) and not is_table(value):
+        if location is not None and not isinstance(location, Table) and not is_table(value):
             for partition in list_output_partitions(context, key):
                 # The check of the stored data says if the place cannot be read.
                 with contextlib.suppress(Exception):
-                    tables[partition] = inspect_table_value(resolve_declared_location(place, partition))
+                    tables[partition] = inspect_table_value(resolve_declared_location(location, partition))
         return tables
 
-    with translate_store_errors(WriteRefused, f"{name} was not recorded", step.answer):
+    with translate_store_errors(WriteRefused, f"{name} was not recorded", step.response):
         value = step.check_column_copies(name, output.value, extract_tables)
-    step.compared_ahead.add(name)
-    if step.answer.intent != intent_before:
+    step.precompared_outputs.add(name)
+    if step.response.intent != intent_before:
         step.recheck_narrowed_permit(context)
     return replace_output_value(output, value)
 

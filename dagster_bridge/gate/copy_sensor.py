@@ -15,11 +15,11 @@ from comity.node.client import NodeError
 from comity.protocol.errors import ConfigError
 from comity.steps.tables.formats import as_sentence
 
-NAME: Final = "comity_copies"
+SENSOR_NAME: Final = "comity_copies"
 """The sensor of the IO manager under the key `io_manager`. That of another IO manager ends with its key."""
-COPYING_S: Final = 30.0
+COPY_TIME_LIMIT_S: Final = 30.0
 """The time for copies in one look. Dagster allows a minute, and the next look goes on with the other partitions."""
-PROBLEMS_SAID_MAX: Final = 5
+PROBLEMS_LOGGED_MAX: Final = 5
 """Reasons that one look names. `comity release list` has all that the node knows."""
 
 _sensors: Final = WeakValueDictionary[str, dg.SensorDefinition]()
@@ -40,17 +40,17 @@ def _build_copy_sensor(key: str, manager: Any, gate: Gate) -> dg.SensorDefinitio
     def evaluate_tick(context: dg.SensorEvaluationContext) -> dg.SkipReason:
         try:
             copied, problems = manager.process_config_and_initialize().copy_approved(
-                gate.get_client(), COPYING_S
+                gate.get_client(), COPY_TIME_LIMIT_S
             )
         except (NodeError, ConfigError) as exc:
             return dg.SkipReason(f"Nothing was copied: {exc}")
-        for problem in problems[:PROBLEMS_SAID_MAX]:
+        for problem in problems[:PROBLEMS_LOGGED_MAX]:
             context.log.warning("Comity: %s", problem)
         summary = f"Approved versions copied: {len(copied)}"
-        return dg.SkipReason(" ".join([f"{summary}.", *map(as_sentence, problems[:PROBLEMS_SAID_MAX])]))
+        return dg.SkipReason(" ".join([f"{summary}.", *map(as_sentence, problems[:PROBLEMS_LOGGED_MAX])]))
 
     return dg.SensorDefinition(
-        name=NAME if key == "io_manager" else f"{NAME}_{key}",
+        name=SENSOR_NAME if key == "io_manager" else f"{SENSOR_NAME}_{key}",
         evaluation_fn=evaluate_tick,
         default_status=dg.DefaultSensorStatus.RUNNING,
         description=(

@@ -28,7 +28,7 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile, write_plan
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
 
-LEFT_OUT_SAID_MAX: Final = 50
+SKIPPED_LOGGED_MAX: Final = 50
 """Models that the run's log names as left out, each with its reason. `comity why` has all of them."""
 
 
@@ -60,13 +60,15 @@ class DbtModels:
         }
         left_out = sorted(set(self.ids.values()) - models.keys() - stopped.keys())
         code = sources or SourceManifest()
-        of_models = {self.ids[name]: at for name, at in code.assets.items() if self.ids.get(name) in models}
+        model_sources = {
+            self.ids[name]: at for name, at in code.assets.items() if self.ids.get(name) in models
+        }
         self._plan = replace(
             self._plan,
             models=models,
             left_out=left_out,
             stopped=stopped,
-            sources=replace(code, assets=of_models),
+            sources=replace(code, assets=model_sources),
         )
 
     def set_audit_plan(self, exports: Iterable[PermittedOutput]) -> None:
@@ -90,8 +92,8 @@ class DbtModels:
 
     def get_refusals(self) -> dict[str, CodedReason]:
         """The models that were refused because of their permit, by the name of their asset."""
-        built = self._results.read_latest()
-        problems = {name: built[model].problem for name, model in self.ids.items() if model in built}
+        results = self._results.read_latest()
+        problems = {name: results[model].problem for name, model in self.ids.items() if model in results}
         return {name: problem for name, problem in problems.items() if problem is not None}
 
 
@@ -112,38 +114,44 @@ def find_dbt_models(
     return DbtModels({get_step_asset_id(context, key): model for key, model in ids.items()}, unhashed)
 
 
-def get_model_content(built: ModelResult, partition: str) -> MeasuredVersion:
+def get_model_content(build_result: ModelResult, partition: str) -> MeasuredVersion:
     """The content of a model. Its table has all partitions, so digest and rows are not those of one partition."""
     if partition:
-        return replace(UNBOUND, columns=tuple(built.columns), dataset=built.dataset)
-    bound_by: Any = built.bound_by
+        return replace(UNBOUND, columns=tuple(build_result.columns), dataset=build_result.dataset)
+    bound_by: Any = build_result.bound_by
     return MeasuredVersion(
-        built.digest, built.size, built.media_type, built.rows, tuple(built.columns), bound_by, built.dataset
+        build_result.digest,
+        build_result.size,
+        build_result.media_type,
+        build_result.rows,
+        tuple(build_result.columns),
+        bound_by,
+        build_result.dataset,
     )
 
 
-def log_model_warnings(log: dg.DagsterLogManager, name: str, built: ModelResult) -> None:
+def log_model_warnings(log: dg.DagsterLogManager, name: str, build_result: ModelResult) -> None:
     """Say where older rows and values of a model are now, if they had more than the permit allows."""
-    for warning in built.warnings:
+    for warning in build_result.warnings:
         log.warning("Comity: %s", warning)
-    if built.set_aside:
+    if build_result.set_aside:
         log.warning(
             "Comity: The existing rows of %s contained data that its permit does not allow. The original"
             " rows were moved to %s, and the table now contains only the permitted data.",
             name,
-            built.set_aside,
+            build_result.set_aside,
         )
 
 
-def log_skipped_models(log: dg.DagsterLogManager, answer: StepResponse, names: Sequence[str]) -> None:
+def log_skipped_models(log: dg.DagsterLogManager, response: StepResponse, names: Sequence[str]) -> None:
     """Name the models that dbt does not build, each with its reason."""
     if not names:
         return
     reasons = {
-        AssetName.from_id(output.asset).path: _format_skip_reason(output) for output in answer.left_out
+        AssetName.from_id(output.asset).path: _format_skip_reason(output) for output in response.left_out
     }
     lines = [
-        f"{name}: {reasons.get(name, 'not included in the permit')}" for name in names[:LEFT_OUT_SAID_MAX]
+        f"{name}: {reasons.get(name, 'not included in the permit')}" for name in names[:SKIPPED_LOGGED_MAX]
     ]
     more = len(names) - len(lines)
     log.warning(

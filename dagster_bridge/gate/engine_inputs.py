@@ -49,11 +49,11 @@ from comity.steps.tables.formats import is_spark_batch_frame, is_table
 class EngineInput:
     """One input of a step. `recorded` has the media type of each partition that may be in a table."""
 
-    course: StepLifecycle
+    lifecycle: StepLifecycle
     tables: EngineTables
     context: StepExecutionContext
     key: dg.AssetKey
-    recorded: dict[str, str] = field(default_factory=dict[str, str])
+    media_types: dict[str, str] = field(default_factory=dict[str, str])
 
     @property
     def name(self) -> str:
@@ -84,117 +84,123 @@ class EngineInput:
         views, sources = trace_view_sources(graph, self.key)
         if not views:
             return
-        made = sources & self.context.assets_def.keys if self.context.assets_def else set[dg.AssetKey]()
-        if made:
+        rematerialized = (
+            sources & self.context.assets_def.keys if self.context.assets_def else set[dg.AssetKey]()
+        )
+        if rematerialized:
             raise self._build_stale_view_error(
-                f"this step rematerializes its source {min(made).to_user_string()}"
+                f"this step rematerializes its source {min(rematerialized).to_user_string()}"
             )
-        whole = getattr(graph, "source_asset_graph", graph)
-        names = sorted(get_asset_id_from_graph(whole, view) for view in views)
+        full_graph = getattr(graph, "source_asset_graph", graph)
+        names = sorted(get_asset_id_from_graph(full_graph, view) for view in views)
         for partition in partitions:
-            answer = self._fetch_view_status(partition, names)
-            is_hashed = answer.bound and (self.name, partition) in self.course.reads
+            response = self._fetch_view_status(partition, names)
+            is_hashed = response.bound and (self.name, partition) in self.lifecycle.reads
             if is_hashed:
                 continue
-            if answer.changed_sources:
+            if response.changed_sources:
                 raise self._build_stale_view_error(
-                    f"its source {answer.changed_sources[0]} has changed since the view was recorded"
+                    f"its source {response.changed_sources[0]} has changed since the view was recorded"
                 )
 
     def _fetch_view_status(self, partition: str, views: list[str]) -> ReadResponse:
-        form = ReadRequest(self.course.answer.intent, self.name, UNBOUND.digest, 0, partition, views=views)
+        request = ReadRequest(
+            self.lifecycle.response.intent, self.name, UNBOUND.digest, 0, partition, views=views
+        )
         try:
-            return self.course.client.verify_input(form)
+            return self.lifecycle.client.verify_input(request)
         except NodeError as exc:
             raise translate_node_error(ReadRefused, f"Cannot verify {self.name}", exc) from exc
 
-    def _build_stale_view_error(self, why: str) -> ReadRefused:
+    def _build_stale_view_error(self, reason: str) -> ReadRefused:
         text = (
-            f"{self.name} is a view, and {why}. This step's lineage would therefore refer to a version that"
+            f"{self.name} is a view, and {reason}. This step's lineage would therefore refer to a version that"
             f" it did not read. Materialize {self.name} again, and select any intermediate views in the same"
             " run."
         )
-        return ReadRefused(text, [CodedReason("content_changed", message=text)], self.course.answer)
+        return ReadRefused(text, [CodedReason("content_changed", message=text)], self.lifecycle.response)
 
-    def verify_before_load(self, manager: Any, loading: dg.InputContext) -> bool:
+    def verify_before_load(self, manager: Any, input_context: dg.InputContext) -> bool:
         """Verify an input before an IO manager loads it. Returns False if its records are about the loaded value.
 
         Comity hashes the IO manager's table, or else its Spark frame, or else the declared table. If there is none of
         these, the input stays unverified, and the result is still True. Raises as `verify`.
         """
-        media_types = self._get_recorded_media_types(list_context_partitions(loading))
+        media_types = self._get_recorded_media_types(list_context_partitions(input_context))
         has_digest = any(media_types)
         hashed_in_engine = any(map(is_engine_table, media_types))
-        is_engine_table = hashed_in_engine or (not has_digest and self.is_declared)
-        if not is_engine_table:
+        loads_engine_table = hashed_in_engine or (not has_digest and self.is_declared)
+        if not loads_engine_table:
             return False
         with (
             contextlib.ExitStack() as stack,
             translate_store_errors(ReadRefused, f"Cannot verify {self.name}", None),
         ):
-            target = _open_manager_table(manager, loading, stack) if has_digest else None
+            target = _open_manager_table(manager, input_context, stack) if has_digest else None
             if target is not None:
                 self._verify_partitions(lambda: contextlib.nullcontext(target))
                 return True
             hashed_by_spark = any("dialect=spark" in media_type for media_type in media_types)
             if hashed_by_spark and importlib.util.find_spec("pyspark"):
-                self._verify_spark_frames(manager, loading)
+                self._verify_spark_frames(manager, input_context)
             if self.is_declared:
                 self._verify_partitions(partial(self.tables.open_table, self.context, self.key))
         return True
 
-    def _verify_spark_frames(self, manager: Any, loading: dg.InputContext) -> None:
+    def _verify_spark_frames(self, manager: Any, input_context: dg.InputContext) -> None:
         """Verify a frame of Spark that the step wants in another class, if its IO manager also loads it as a frame."""
-        for partition in list(self.recorded):
+        for partition in list(self.media_types):
             frame = None
             with contextlib.suppress(Exception):
                 frame = manager.load_input(
-                    with_spark_frame_type(narrow_context_to_partition(loading, partition))
+                    with_spark_frame_type(narrow_context_to_partition(input_context, partition))
                 )
             if is_spark_batch_frame(frame):
                 # The frame is the version, whichever table a pattern names for it.
-                del self.recorded[partition]
+                del self.media_types[partition]
                 content = measure_loaded_value(frame)
-                self.course.read_input(
+                self.lifecycle.read_input(
                     ProjectStoreInput(
                         self.name, {partition: content}.__getitem__, has_member_prefix(self.name)
                     ),
                     partition,
                 )
 
-    def load(self, manager: Any, loading: dg.InputContext) -> object:
+    def load(self, manager: Any, input_context: dg.InputContext) -> object:
         """Load the input. Raises `ReadRefused` if its declared table has a digest, and its IO manager keeps other data.
 
         That applies to Comity's IO managers, and those for files or memory. They may only load a value that is not a
         table, from a function that wrote its table by itself.
         """
-        media_types = [media_type for media_type in self.recorded.values() if media_type]
+        media_types = [media_type for media_type in self.media_types.values() if media_type]
         if not media_types or not self.is_declared:
-            return manager.load_input(loading)
-        keeps_files = is_run_scoped_manager(manager) or isinstance(manager, VerifyingIOManager)
-        if not keeps_files:
-            return manager.load_input(loading)
+            return manager.load_input(input_context)
+        uses_files = is_run_scoped_manager(manager) or isinstance(manager, VerifyingIOManager)
+        if not uses_files:
+            return manager.load_input(input_context)
         if all(map(is_written_externally, media_types)):
             value_manager = (
                 manager.beside(self.context.instance) if isinstance(manager, VerifyingIOManager) else manager
             )
-            value = value_manager.load_input(loading)
+            value = value_manager.load_input(input_context)
             if not is_table(value):
                 return value
         text = (
             f"{self.name} is stored in a database table, so {type(manager).__name__} cannot load its rows."
             " Add the asset to `deps` and read it with SQL, or assign it the IO manager for its database."
         )
-        raise ReadRefused(text, [CodedReason("input_not_bound", {"asset": self.name})], self.course.answer)
+        raise ReadRefused(
+            text, [CodedReason("input_not_bound", {"asset": self.name})], self.lifecycle.response
+        )
 
     def _get_recorded_media_types(self, partitions: Iterable[str]) -> list[str]:
         """The media type in each partition's record; empty without a digest. The node's answers are cached."""
-        if not self.recorded:
-            self.recorded = {
-                partition: self.course.fetch_recorded_media_type(self.name, partition)
+        if not self.media_types:
+            self.media_types = {
+                partition: self.lifecycle.fetch_recorded_media_type(self.name, partition)
                 for partition in partitions
             }
-        return list(self.recorded.values())
+        return list(self.media_types.values())
 
     def _verify_partitions(
         self, connect: Callable[[], contextlib.AbstractContextManager[ConnectedTable]]
@@ -206,7 +212,7 @@ class EngineInput:
         name, node = self.name, self.context.job_def.asset_layer.get(self.key)
         with (
             contextlib.ExitStack() as stack,
-            translate_store_errors(ReadRefused, f"Cannot verify {name}", self.course.answer),
+            translate_store_errors(ReadRefused, f"Cannot verify {name}", self.lifecycle.response),
         ):
             target = cache(lambda: stack.enter_context(connect()))
 
@@ -214,16 +220,16 @@ class EngineInput:
                 return get_partition_conditions(node, partition, target().table.partition_column)
 
             def measure_partition(partition: str) -> tuple[MeasuredVersion, object]:
-                media_type = self.recorded[partition]
+                media_type = self.media_types[partition]
                 if not media_type:
                     return UNBOUND, UNREAD
                 return measure_for_verification(
                     target(), build_partition_filter(partition), media_type
                 ), UNREAD
 
-            for partition, media_type in self.recorded.items():
+            for partition, media_type in self.media_types.items():
                 try:
-                    self.course.read_input(
+                    self.lifecycle.read_input(
                         ProjectStoreInput(name, measure_partition, partners=has_member_prefix(name)),
                         partition,
                     )
@@ -242,10 +248,10 @@ class EngineInput:
 
 
 def _open_manager_table(
-    manager: Any, loading: dg.InputContext, stack: contextlib.ExitStack
+    manager: Any, input_context: dg.InputContext, stack: contextlib.ExitStack
 ) -> ConnectedTable | None:
     """The table that one of Dagster's IO managers for databases loads; None if Comity cannot hash it there."""
-    if (table := get_manager_table(manager, loading)) is not None:
+    if (table := get_manager_table(manager, input_context)) is not None:
         with contextlib.suppress(ConfigError):
             target = stack.enter_context(open_table(table, ""))
             return target if target.engine.can_restrict else None

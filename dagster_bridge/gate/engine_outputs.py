@@ -11,7 +11,7 @@ from comity.dagster_bridge.gate.engine_tables import hash_dataset_location
 from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.dagster_bridge.gate.managed_output import list_asset_partitions
 from comity.dagster_bridge.introspection.internals import NoValueSentinel, StepExecutionContext
-from comity.dagster_bridge.introspection.return_types import TELLING
+from comity.dagster_bridge.introspection.return_types import STATUS_VALUE_TYPES
 from comity.dagster_bridge.introspection.step_facts import get_step_asset_id
 from comity.node.client import CodedReason
 from comity.steps.engines.exports import defer_column_reports
@@ -37,7 +37,7 @@ def is_engine_output(
     if table is None:
         return False
     is_table_name = isinstance(value, str) and table.matches_name(value, key.path[-1])
-    return value is NoValueSentinel or isinstance(value, TELLING) or is_table_name
+    return value is NoValueSentinel or isinstance(value, STATUS_VALUE_TYPES) or is_table_name
 
 
 class TableOutput(EngineOutput):
@@ -56,9 +56,9 @@ class TableOutput(EngineOutput):
                 f"The policy requires {name} to be sealed, but its database would store it unencrypted."
                 " Return a DataFrame instead."
             )
-            raise WriteRefused(text, [CodedReason("store_not_sealing", message=text)], step.answer)
+            raise WriteRefused(text, [CodedReason("store_not_sealing", message=text)], step.response)
         step.require_table_isolation(self._context, self._key)
-        with translate_store_errors(WriteRefused, f"{name} was not recorded", step.answer):
+        with translate_store_errors(WriteRefused, f"{name} was not recorded", step.response):
             step.require_code_unchanged()
             step.checks.require_no_blocking_failure(name)
         super().apply_permit()
@@ -67,7 +67,7 @@ class TableOutput(EngineOutput):
         step, query = self._step, cast("Query", self.value)
         with defer_column_reports(self.permitted[0], step.exports.report_columns) as note:
             return step.tables.write_query_result(
-                self._context, self._key, query, self.permitted, step.answer, note
+                self._context, self._key, query, self.permitted, step.response, note
             )
 
     def inspect_written_table(self) -> Mapping[str, MeasuredVersion]:

@@ -20,7 +20,7 @@ from comity.dagster_bridge.introspection.step_facts import (
     list_output_partitions,
 )
 from comity.node.client import CodedReason, PermittedOutput, StepResponse
-from comity.node.client.local_node import REALM
+from comity.node.client.local_node import LOCAL_ENVIRONMENT
 from comity.node.client.step_schemas import DatasetLocation
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
@@ -45,7 +45,7 @@ from comity.steps.tables.formats import build_unwritable_error
 if TYPE_CHECKING:
     from comity.steps.engines.publishing import PublishResult
 
-TRIAL: Final = "comity_trial"
+TRIAL_RESOURCE_KEY: Final = "comity_trial"
 """The key of a resource that only the definitions of `comity dev` have."""
 
 
@@ -56,12 +56,12 @@ class EngineTables:
     Attributes:
         data: the places by a pattern of asset names.
         is_trial: whether a developer tries the project out, with the connections of production.
-        before: by asset, the permit and the result of `look_before`, until the table has had its second look.
+        before: by asset, the permit and the result of `inspect_table_before_step`, until the table has had its second look.
     """
 
     data: Mapping[str, DataLocation]
     is_trial: bool = False
-    before: dict[dg.AssetKey, tuple[OutputUnderPermit, TableStateBeforeStep]] = field(
+    snapshots: dict[dg.AssetKey, tuple[OutputUnderPermit, TableStateBeforeStep]] = field(
         default_factory=dict[dg.AssetKey, tuple[OutputUnderPermit, TableStateBeforeStep]]
     )
 
@@ -71,13 +71,13 @@ class EngineTables:
 
     def infer_write_kinds(self, context: StepExecutionContext) -> dict[dg.AssetKey, ReturnKind]:
         """How each output that may stay in an engine is made. For an op of a graph, these are the graph's outputs."""
-        makings: dict[dg.AssetKey, ReturnKind | None] = {
-            origin.key: origin.infer_engine_write_kind(
-                has_table=self.get_table(context, origin.key) is not None
+        write_kinds: dict[dg.AssetKey, ReturnKind | None] = {
+            producer.key: producer.infer_engine_write_kind(
+                has_table=self.get_table(context, producer.key) is not None
             )
-            for origin in iter_step_producers(context)
+            for producer in iter_step_producers(context)
         }
-        return {key: making for key, making in makings.items() if making}
+        return {key: write_kind for key, write_kind in write_kinds.items() if write_kind}
 
     def require_no_trial(self, context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> None:
         """Raise `WriteRefused` if this is a trial and `keys` has any output: it would write production's table."""
@@ -91,7 +91,7 @@ class EngineTables:
                 " govern(defs, preview_writes='allow'). If the asset's function returns a DataFrame, add"
                 " that return type annotation instead."
             )
-            raise WriteRefused(text, [CodedReason("preview_not_apart", {"realm": REALM})])
+            raise WriteRefused(text, [CodedReason("preview_not_apart", {"realm": LOCAL_ENVIRONMENT})])
 
     @contextlib.contextmanager
     def open_table(self, context: StepExecutionContext, key: dg.AssetKey) -> Generator[ConnectedTable]:
@@ -128,7 +128,9 @@ class EngineTables:
                 declared columns or old rows exceed the permit, or no check can prove an obligation, such as masking.
         """
         with translate_store_errors(
-            WriteRefused, f"Cannot start materializing {get_step_asset_id(context, key)}", under_permit.answer
+            WriteRefused,
+            f"Cannot start materializing {get_step_asset_id(context, key)}",
+            under_permit.response,
         ):
             if not has_query:
                 require_checkable(under_permit.permitted, under_permit.declared)
@@ -139,10 +141,10 @@ class EngineTables:
 
                     require_publishable(target, under_permit.permitted, filters)
                 else:
-                    before = inspect_table_before_step(
+                    snapshot = inspect_table_before_step(
                         target, under_permit.permitted, filters, self._iter_table_names(context)
                     )
-                    self.before[key] = under_permit, before
+                    self.snapshots[key] = under_permit, snapshot
 
     def write_query_result(
         self,
@@ -150,7 +152,7 @@ class EngineTables:
         key: dg.AssetKey,
         query: Query,
         permitted: Sequence[PermittedOutput],
-        answer: StepResponse | None,
+        response: StepResponse | None,
         note: Callable[[Engine, str], None] | None = None,
     ) -> PublishResult:
         """Write the table of a query. Without a permit, all of it is written. `note` is as in `publishing.publish`.
@@ -165,7 +167,7 @@ class EngineTables:
         self.require_no_trial(context, [key])
         with (
             translate_store_errors(
-                WriteRefused, f"{get_step_asset_id(context, key)} was not written", answer
+                WriteRefused, f"{get_step_asset_id(context, key)} was not written", response
             ),
             self.open_table(context, key) as target,
         ):
@@ -189,9 +191,11 @@ class EngineTables:
             table = find_declared_table(asset, graph.get(asset_key).metadata, self.data)
             if table is not None and output_table is not None and table.connection == output_table.connection:
                 same_connection[asset] = table
-        read = target.find_matching_assets(find_referenced_tables(target, query.sql), same_connection)
-        declared = {read.get("/".join(asset_key.path)) for asset_key in (key, *graph.get(key).parent_keys)}
-        if undeclared := sorted(asset for asset, name in read.items() if name not in declared):
+        read_tables = target.find_matching_assets(find_referenced_tables(target, query.sql), same_connection)
+        declared = {
+            read_tables.get("/".join(asset_key.path)) for asset_key in (key, *graph.get(key).parent_keys)
+        }
+        if undeclared := sorted(asset for asset, name in read_tables.items() if name not in declared):
             text = (
                 "The query reads the table of an asset that is not a declared input. Add"
                 f" {', '.join(undeclared)} to `deps`."
@@ -210,7 +214,7 @@ class EngineTables:
             return self._check_written_table(context, key, under_permit)
         except WriteRefused:
             # The step ends here, and a loader has written its other tables too.
-            for other_key, (other_under_permit, _) in list(self.before.items()):
+            for other_key, (other_under_permit, _) in list(self.snapshots.items()):
                 try:
                     self._check_written_table(context, other_key, other_under_permit)
                 except WriteRefused as exc:
@@ -227,16 +231,16 @@ class EngineTables:
     def _check_written_table(
         self, context: StepExecutionContext, key: dg.AssetKey, under_permit: OutputUnderPermit
     ) -> dict[str, MeasuredVersion]:
-        what = f"The function ran, but {get_step_asset_id(context, key)} was not recorded"
+        error_prefix = f"The function ran, but {get_step_asset_id(context, key)} was not recorded"
         with (
-            translate_store_errors(WriteRefused, what, under_permit.answer),
+            translate_store_errors(WriteRefused, error_prefix, under_permit.response),
             self.open_table(context, key) as target,
         ):
             filters = _build_partition_filters(context, key, target)
             subject = get_subject_column(get_asset_metadata(context, key))
-            _, before = self.before.pop(key, (under_permit, TableStateBeforeStep()))
+            _, snapshot = self.snapshots.pop(key, (under_permit, TableStateBeforeStep()))
             return inspect_table_after_step(
-                target, under_permit.permitted, filters, subject, before, self._iter_table_names(context)
+                target, under_permit.permitted, filters, subject, snapshot, self._iter_table_names(context)
             )
 
     def check_table_of_returned_value(
@@ -251,14 +255,14 @@ class EngineTables:
         """
         if not under_permit.requires_inspection or self.is_trial or self.get_table(context, key) is None:
             return
-        what = f"The function ran, but {get_step_asset_id(context, key)} was not recorded"
+        error_prefix = f"The function ran, but {get_step_asset_id(context, key)} was not recorded"
         with (
-            translate_store_errors(WriteRefused, what, under_permit.answer),
+            translate_store_errors(WriteRefused, error_prefix, under_permit.response),
             self.open_table(context, key) as target,
         ):
             engine = target.engine
             with (
-                engine.translate_errors(f"Cannot read {target}", hides=True),
+                engine.translate_errors(f"Cannot read {target}", hide_values=True),
                 engine.open_transaction(writes=False),
             ):
                 name = engine.find_table(target.name)
@@ -268,9 +272,12 @@ class EngineTables:
                 is_view = name[-1] not in engine.list_sibling_tables(name)
                 if is_view:
                     return
-                for belongs in _build_partition_filters(context, key, target).values():
+                for partition_filter in _build_partition_filters(context, key, target).values():
                     rows = EngineRows(
-                        engine, target.build_partition_subquery(belongs), "added_to", f"Table {target.sql}"
+                        engine,
+                        target.build_partition_subquery(partition_filter),
+                        "added_to",
+                        f"Table {target.sql}",
                     )
                     require_within_permit(rows, under_permit.permitted)
 
@@ -278,8 +285,8 @@ class EngineTables:
 def _get_full_asset_graph(context: StepExecutionContext) -> AssetGraph:
     """All assets of the code location. The graph of a job has only the selected assets, and their inputs."""
     graph: Any = context.job_def.asset_layer.asset_graph
-    while (whole := getattr(graph, "source_asset_graph", graph)) is not graph:
-        graph = whole
+    while (source_graph := getattr(graph, "source_asset_graph", graph)) is not graph:
+        graph = source_graph
     return cast("AssetGraph", graph)
 
 

@@ -40,7 +40,7 @@ from comity.steps.lifecycle.exports import (
     report_audit_mode_output,
     send_audit_column_report,
 )
-from comity.steps.project_stores.enforceable import NO_ROWS, describe_non_table_return
+from comity.steps.project_stores.enforceable import NON_DATA_TYPES, describe_non_table_return
 
 
 def check_non_tabular_export(
@@ -57,17 +57,17 @@ def check_non_tabular_export(
     if under_permit is None:
         return
     if not under_permit.permitted.has_allowlist:
-        if step.dbt is None and value is not NoValueSentinel and not isinstance(value, NO_ROWS):
+        if step.dbt is None and value is not NoValueSentinel and not isinstance(value, NON_DATA_TYPES):
             step.exports.report_unread_columns(under_permit.permitted, value)
         return
     if step.dbt is not None or is_engine_output(step, context, key, value):
         return
-    kind = NoneType if value is NoValueSentinel else value.__class__
-    if issubclass(kind, NO_ROWS):
-        what = f"The function ran, but {get_step_asset_id(context, key)} was not recorded"
-        with translate_store_errors(WriteRefused, what, step.answer):
+    value_type = NoneType if value is NoValueSentinel else value.__class__
+    if issubclass(value_type, NON_DATA_TYPES):
+        error_prefix = f"The function ran, but {get_step_asset_id(context, key)} was not recorded"
+        with translate_store_errors(WriteRefused, error_prefix, step.response):
             step.exports.mark_export_uninspected(
-                under_permit.permitted, step.answer, describe_non_table_return(kind)
+                under_permit.permitted, step.response, describe_non_table_return(value_type)
             )
 
 
@@ -83,19 +83,19 @@ def warn_about_direct_writes(step: GovernedStep, context: StepExecutionContext, 
                     step,
                     under_permit.permitted,
                     get_asset_metadata(context, key),
-                    is_unread=key in signs.unread,
+                    is_unread=key in signs.terminal_assets,
                 )
     if step.dbt is not None:
         return
     scan = cache(partial(find_direct_writes, get_op_function(context.op_def)))
-    for origin in iter_step_producers(context):
-        under_permit = step.get_output_permit(context, origin.key)
+    for producer in iter_step_producers(context):
+        under_permit = step.get_output_permit(context, producer.key)
         if under_permit is None:
             continue
         if under_permit.permitted.export is None:
-            manager, is_unread = signs.managers.get(origin.key, ""), origin.key in signs.unread
+            manager, is_unread = signs.managers.get(producer.key, ""), producer.key in signs.terminal_assets
             step.exports.warn_if_undeclared_export(under_permit.permitted, scan, manager, is_unread=is_unread)
-        elif not issubclass(origin.infer_value_type(), NO_ROWS):
+        elif not issubclass(producer.infer_value_type(), NON_DATA_TYPES):
             step.exports.warn_about_direct_writes(under_permit.permitted, scan)
 
 
@@ -112,9 +112,9 @@ def _warn_about_dbt_writes(
 
 def report_model_columns(step: GovernedStep, name: str) -> None:
     """Tell the node the columns that dbt's process has seen in the query of an export."""
-    built = step.dbt.get_build_result(name) if step.dbt is not None else None
-    if built is not None and built.returned is not None:
-        step.exports.report_columns(built.returned)
+    build_result = step.dbt.get_build_result(name) if step.dbt is not None else None
+    if build_result is not None and build_result.returned is not None:
+        step.exports.report_columns(build_result.returned)
 
 
 @dataclass(slots=True)
@@ -122,22 +122,24 @@ class AuditModeStep:
     """A step in audit mode. It runs as before, and Comity only looks at its results."""
 
     client: NodeClient
-    form: StepRequest
-    answer: StepResponse
+    request: StepRequest
+    response: StepResponse
     _dbt: DbtModels | None = None
 
     def inspect_output(self, name: str, value: object) -> None:
-        built = self._dbt.get_build_result(name) if self._dbt is not None and name in self._dbt.ids else None
-        if built is not None and built.returned is not None:
-            send_audit_column_report(self.client, self.form, built.returned)
-        elif not isinstance(value, NO_ROWS):
-            report_audit_mode_output(self.client, self.form, self.answer, name, lambda: value)
+        build_result = (
+            self._dbt.get_build_result(name) if self._dbt is not None and name in self._dbt.ids else None
+        )
+        if build_result is not None and build_result.returned is not None:
+            send_audit_column_report(self.client, self.request, build_result.returned)
+        elif not isinstance(value, NON_DATA_TYPES):
+            report_audit_mode_output(self.client, self.request, self.response, name, lambda: value)
 
     def report_query_columns(self, name: str) -> AbstractContextManager[Callable[[Engine, str], None] | None]:
         """As `engines.exports.noting`, for the query of an output."""
         return defer_column_reports(
-            build_audit_mode_export(self.answer, name),
-            partial(send_audit_column_report, self.client, self.form),
+            build_audit_mode_export(self.response, name),
+            partial(send_audit_column_report, self.client, self.request),
         )
 
     def build_dbt_command(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
@@ -146,7 +148,7 @@ class AuditModeStep:
         exports = {
             key: output
             for key in keys
-            if (output := build_audit_mode_export(self.answer, get_step_asset_id(context, key)))
+            if (output := build_audit_mode_export(self.response, get_step_asset_id(context, key)))
         }
         ids = {
             get_step_asset_id(context, key): get_asset_metadata(context, key).get(DBT_ID) for key in exports

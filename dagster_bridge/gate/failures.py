@@ -1,7 +1,7 @@
 """Turns Comity's errors into Dagster failures: their metadata, their stack trace, and whether they may be retried.
 
 The bridge raises the errors of `steps.course.errors`, like every other caller of the course. Each function that Dagster
-calls turns them into the failure of the same name (`as_failures`).
+calls turns them into the failure of the same name (`raise_as_dagster_failures`).
 
 The metadata keys are stable: programs read `comity/outcome`, `comity/intent`, `comity/causes`, `comity/needs`
 and `comity/votes`; people read the description.
@@ -121,9 +121,9 @@ class NodeUnavailable(GovernanceFailure):
     """The node didn't respond. This doesn't mean that the step was refused, so its retry policy may retry it."""
 
 
-def serialize_reasons(terms: Sequence[CodedReason]) -> list[dict[str, object]]:
+def serialize_reasons(reasons: Sequence[CodedReason]) -> list[dict[str, object]]:
     """Terms as JSON values."""
-    return [msgspec.to_builtins(term) for term in terms]
+    return [msgspec.to_builtins(reason) for reason in reasons]
 
 
 def get_failure_causes(failure: GovernanceFailure) -> list[CodedReason]:
@@ -157,7 +157,9 @@ def to_dagster_failure(error: errors.StepError) -> GovernanceFailure:
         metadata[VOTES] = dg.MetadataValue.json(dict(error.answer.votes))
     retry_may_help = error.outcome == "unavailable" and not error.has_appended
     description = (
-        f"Comity: {as_sentence(error)} {errors.APPENDED}" if error.has_appended else f"Comity: {error}"
+        f"Comity: {as_sentence(error)} {errors.APPENDED_ROWS_NOTE}"
+        if error.has_appended
+        else f"Comity: {error}"
     )
     failure = _FAILURES[type(error)](description=description, metadata=metadata, allow_retries=retry_may_help)
     failure.local, failure.retryable = error.is_local, error.retryable

@@ -5,11 +5,11 @@ the first to ask. Both ask the same gate, and the node sees one intent per run a
 
 A step runs in this order:
 
-1. `Gate.step` asks the node, and caches the answer as a `GovernedStep`.
+1. `Gate.get_governed_step` asks the node, and caches the answer as a `GovernedStep`.
 2. `ProjectStores.load`, or one of Comity's IO managers, verifies each input that Dagster loads.
 3. `Gate.enter` verifies inputs with a declared place, checks the outputs, and has the node record their start.
-4. The function runs. `WatchedResults` inspects its results before Dagster sees them.
-5. `Gate.looked_at` compares each output with the inputs. A copy of a classed column may narrow the permit.
+4. The function runs. `StepResultInspector` inspects its results before Dagster sees them.
+5. `Gate.inspect_output` compares each output with the inputs. A copy of a classed column may narrow the permit.
 6. `ProjectStores`, or one of Comity's IO managers, applies the permit, and has the node record the version.
 """
 
@@ -28,7 +28,7 @@ from typing import Any, Final, NamedTuple
 import dagster as dg
 
 from comity.dagster_bridge.gate.copy_detection import check_output_for_copies, reload_graph_inputs
-from comity.dagster_bridge.gate.engine_tables import TRIAL, EngineTables
+from comity.dagster_bridge.gate.engine_tables import TRIAL_RESOURCE_KEY, EngineTables
 from comity.dagster_bridge.gate.exports import (
     AuditModeStep,
     check_non_tabular_export,
@@ -59,7 +59,7 @@ from comity.dagster_bridge.introspection.internals import (
 )
 from comity.dagster_bridge.introspection.pooling_ops import is_pooled_op
 from comity.dagster_bridge.introspection.purposes import PurposeResolver
-from comity.dagster_bridge.introspection.reversibility import NO_STORES, ReversibilityByAsset
+from comity.dagster_bridge.introspection.reversibility import NO_VERSIONED_STORES, ReversibilityByAsset
 from comity.dagster_bridge.introspection.run_previews import resolve_preview
 from comity.dagster_bridge.introspection.step_facts import (
     StepFacts,
@@ -83,10 +83,10 @@ from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
 from comity.steps.evidence.sources import attach_sources
-from comity.steps.lifecycle.errors import DENIED, StepRefused, build_node_unavailable_error
+from comity.steps.lifecycle.errors import DENIAL_ERRORS, StepRefused, build_node_unavailable_error
 from comity.steps.lifecycle.permit_requests import (
-    GOES_AHEAD,
-    INTENT_SHOWN,
+    INTENT_ID_CHARS,
+    RUNNABLE_OUTCOMES,
     WAIT_SLICE_S,
     build_not_permitted_error,
     build_submission_error,
@@ -101,14 +101,14 @@ from comity.steps.node_access.launch_tickets import (
     encode_ticket,
     select_credential_or_ticket,
 )
-from comity.steps.node_access.node_location import NO_NODE, NodeLocation, create_node_client
-from comity.steps.node_access.preview_selection import PREVIEW, PREVIEW_VARIABLE
+from comity.steps.node_access.node_location import NO_NODE_MESSAGE, NodeLocation, create_node_client
+from comity.steps.node_access.preview_selection import PREVIEW_PREFIX, PREVIEW_VARIABLE
 from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.project_stores.stored_content import DataLocation
 
 STEPS_MAX: Final = 1_024
 """Steps whose answers one process caches. An in-process run has some hundred."""
-_RUN_AGAIN: Final = (
+_REEXECUTE_HINT: Final = (
     "Once that requirement is met, re-execute the run from the failed step in Dagster. An approval is valid"
     " only for the same step of the same job with the same inputs, so a run that rematerializes the inputs"
     " needs new approvals."
@@ -119,7 +119,7 @@ _ALLOW_IGNORED: Final = (
 )
 _FAILED: Final = "failed"
 """The outcome of a run with a permitted step that failed in its own code."""
-_OUTCOMES_FROM_LOWEST: Final = ("refuse", "defer", "held", "unavailable", _FAILED, "restrict", "execute")
+_OUTCOMES_WORST_FIRST: Final = ("refuse", "defer", "held", "unavailable", _FAILED, "restrict", "execute")
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,9 +141,9 @@ class GateOptions:
     unbound: UnhashedDataOptions = field(default_factory=UnhashedDataOptions)
     data: Mapping[str, DataLocation] = field(default_factory=dict[str, "DataLocation"], compare=False)
     """The places of data that functions store by themselves, by a pattern of asset names."""
-    stores: ReversibilityByAsset = field(default_factory=lambda: NO_STORES, compare=False)
+    stores: ReversibilityByAsset = field(default_factory=lambda: NO_VERSIONED_STORES, compare=False)
     """The abilities of the stores of assets. They are not compared: the same op may be in several definitions."""
-    unseen: frozenset[str] = field(default=frozenset(), compare=False)
+    uncheckable: frozenset[str] = field(default=frozenset(), compare=False)
     """The assets whose declared columns Comity cannot check."""
     sources: SourceLoaders = field(default_factory=SourceLoaders, compare=False)
     weak_signs: ExportHints = field(default_factory=ExportHints, compare=False)
@@ -162,9 +162,9 @@ class _CachedDecision:
     """The cached answer for one step. The lock lets one thread ask while the others wait."""
 
     lock: threading.Lock = field(default_factory=threading.Lock)
-    asked: bool = False
-    observed: AuditModeStep | None = None
-    stated: frozenset[str] = frozenset()
+    is_resolved: bool = False
+    audit_step: AuditModeStep | None = None
+    declared_inputs: frozenset[str] = frozenset()
     step: GovernedStep | None = None
 
 
@@ -183,7 +183,7 @@ class Gate:
         self._clock = clock
         self._client: NodeClient | None = None
         self._tickets: OrderedDict[tuple[str, ...], str] = OrderedDict()
-        self._answers: OrderedDict[_StepAttempt, _CachedDecision] = OrderedDict()
+        self._decisions: OrderedDict[_StepAttempt, _CachedDecision] = OrderedDict()
         self._lock = threading.Lock()
 
     @raise_as_dagster_failures()
@@ -219,7 +219,7 @@ class Gate:
             raise StepRefused(str(exc), [CodedReason("facts_invalid", message=str(exc))]) from exc
 
     def filter_event(self, context: StepExecutionContext, event: object) -> object:
-        """Inspect an event that a function reports through its context, as `WatchedResults.look` does a result."""
+        """Inspect an event that a function reports through its context, as `StepResultInspector.inspect_result` does a result."""
         return StepResultInspector(
             context, self.get_governed_step(context), self.is_any_governed
         ).inspect_result(event)
@@ -233,31 +233,31 @@ class Gate:
         key = context.step.step_output_named(output.output_name).properties.asset_key
         if key is None:
             return output
-        if observed := self._get_cached_decision(context).observed:
-            observed.inspect_output(get_step_asset_id(context, key), output.value)
+        if audit_step := self._get_cached_decision(context).audit_step:
+            audit_step.inspect_output(get_step_asset_id(context, key), output.value)
         if step is None or not step.has_permit:
             return output
         check_non_tabular_export(step, context, key, output.value)
-        outcome_before = step.answer.outcome
+        outcome_before = step.response.outcome
         output = check_output_for_copies(step, context, key, output)
-        if step.answer.outcome != outcome_before:
-            _downgrade_run_outcome(context, step.answer.outcome)
+        if step.response.outcome != outcome_before:
+            _downgrade_run_outcome(context, step.response.outcome)
         return output
 
     def rewrite_dbt_command(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
         """The command that runs dbt for a step, held to the step's permit."""
         step = self.get_governed_step(context)
-        if observed := self._get_cached_decision(context).observed:
-            return observed.build_dbt_command(context, command)
+        if audit_step := self._get_cached_decision(context).audit_step:
+            return audit_step.build_dbt_command(context, command)
         if step is None or not step.has_permit or step.dbt is None:
             return command
         return step.dbt.build_governed_command(
-            command, next((output.values for output in step.answer.outputs), None)
+            command, next((output.values for output in step.response.outputs), None)
         )
 
     def get_audit_mode_step(self, context: StepExecutionContext) -> AuditModeStep | None:
         """The step, if it runs in audit mode."""
-        return self._get_cached_decision(context).observed
+        return self._get_cached_decision(context).audit_step
 
     def on_step_failure(self, context: StepExecutionContext, error: BaseException) -> None:
         """Tell the node what was refused or has failed here, for `comity why`, and correct the tag of the run."""
@@ -281,7 +281,7 @@ class Gate:
             step.report_failure(codes)
             step.exports.report_blocking_personal_columns(causes)
             if "export_unlisted" in codes or "export_unplaced" in codes:
-                step.exports.warn_about_unreached_exports(step.answer.outputs)
+                step.exports.warn_about_unreached_exports(step.response.outputs)
         if isinstance(error, GovernanceFailure):
             if error.local:
                 outputs = sorted(get_step_outputs_and_ancestors(context)[0])
@@ -300,7 +300,7 @@ class Gate:
 
     def get_declared_inputs(self, context: StepExecutionContext) -> frozenset[str]:
         """The inputs that the step's form named. The node has said nothing about other inputs."""
-        return self._get_cached_decision(context).stated
+        return self._get_cached_decision(context).declared_inputs
 
     @raise_as_dagster_failures()
     def get_governed_step(self, context: StepExecutionContext) -> GovernedStep | None:
@@ -318,19 +318,19 @@ class Gate:
             return None
         cached = self._get_cached_decision(context)
         with cached.lock:
-            if not cached.asked:
+            if not cached.is_resolved:
                 options = self.resolve_options(context)
                 if options.unbound != self.options.unbound:
-                    context.log.warning(_ALLOW_IGNORED, options.preview.removeprefix(PREVIEW))
+                    context.log.warning(_ALLOW_IGNORED, options.preview.removeprefix(PREVIEW_PREFIX))
                 if isinstance(options.home, LocalNode):
                     check_step_on_local_node(context, options.home, options.unbound.previews)
                 facts = self._collect_step_facts(context)
                 if facts is not None:
-                    cached.stated = facts.input_assets
+                    cached.declared_inputs = facts.input_assets
                     cached.step = self._request_decision(context, facts)
                 if cached.step is None or not cached.step.has_permit:
                     self._require_safe_preview_writes(context, cached.step)
-                cached.asked = True
+                cached.is_resolved = True
             return cached.step
 
     def resolve_options(self, context: StepExecutionContext) -> GateOptions:
@@ -359,7 +359,9 @@ class Gate:
         """The declared tables. They are only read under `comity dev`, and under the rules of a local node."""
         home, refuses = self.options.home, self.resolve_options(context).unbound.previews == "refuse"
         is_local = isinstance(home, LocalNode) and home.ruled and refuses and not is_in_test_mode()
-        return EngineTables(self.options.data, is_local or TRIAL in context.job_def.resource_defs)
+        return EngineTables(
+            self.options.data, is_local or TRIAL_RESOURCE_KEY in context.job_def.resource_defs
+        )
 
     def get_client(self) -> NodeClient:
         """The client of the gate's node. Raises `ConfigError` if no node is named, or its token cannot be read."""
@@ -371,7 +373,7 @@ class Gate:
                 self._client = create_node_client(options.home)
             else:
                 raise ConfigError(
-                    f"{NO_NODE} You can also pass the node directory with govern(defs, home=...). To run a"
+                    f"{NO_NODE_MESSAGE} You can also pass the node directory with govern(defs, home=...). To run a"
                     " project's tests without a node, use comity.dagster_bridge.ungoverned_tests."
                 )
         return self._client
@@ -391,33 +393,33 @@ class Gate:
     def _get_cached_decision(self, context: StepExecutionContext) -> _CachedDecision:
         attempt = _StepAttempt(context.run_id, context.step.key, context.previous_attempt_count)
         with self._lock:
-            cached = self._answers.setdefault(attempt, _CachedDecision())
-            self._answers.move_to_end(attempt)
-            while len(self._answers) > STEPS_MAX:
-                self._answers.popitem(last=False)
+            cached = self._decisions.setdefault(attempt, _CachedDecision())
+            self._decisions.move_to_end(attempt)
+            while len(self._decisions) > STEPS_MAX:
+                self._decisions.popitem(last=False)
             return cached
 
     def _require_safe_preview_writes(self, context: StepExecutionContext, step: GovernedStep | None) -> None:
         """Raise `StepRefused` if a preview's step without a permit makes an asset, or stores where production does.
 
-        The step may run with `preview_writes="allow"`, or under a local node's rules, which `begin_locally` enforces.
+        The step may run with `preview_writes="allow"`, or under a local node's rules, which `check_step_on_local_node` enforces.
         """
         options = self.resolve_options(context)
-        preview = step.answer.apart if step is not None else options.preview
-        if not preview.startswith(PREVIEW) or options.unbound.previews == "allow":
+        preview = step.response.apart if step is not None else options.preview
+        if not preview.startswith(PREVIEW_PREFIX) or options.unbound.previews == "allow":
             return
         if isinstance(options.home, LocalNode) and options.home.ruled:
             return
         if outputs := sorted(get_step_outputs_and_ancestors(context)[0]):
-            why = f"no policy is enforced for {', '.join(outputs)}"
+            reason = f"no policy is enforced for {', '.join(outputs)}"
         elif in_place := list(iter_unisolated_outputs(context)):
             name, writer = in_place[-1]
-            why = f"{writer} stores {name} in the production location"
+            reason = f"{writer} stores {name} in the production location"
         else:
             return
         raise StepRefused(
             f"Step {context.step.key} runs in {preview}, but it would overwrite production data, because"
-            f" {why}. Either cover the output with a policy that is not in audit mode, or configure separate"
+            f" {reason}. Either cover the output with a policy that is not in audit mode, or configure separate"
             " storage for previews and confirm this with govern(defs, preview_writes='allow').",
             [CodedReason("preview_not_apart", {"realm": preview})],
         )
@@ -425,7 +427,7 @@ class Gate:
     def _collect_step_facts(self, context: StepExecutionContext) -> StepFacts | None:
         """The facts for a step's intent. Invalid facts raise `StepRefused`, or give None if no policy can cover it."""
         try:
-            return collect_step_facts(context, self.options.stores, self.options.unseen)
+            return collect_step_facts(context, self.options.stores, self.options.uncheckable)
         except ConfigError as exc:
             with contextlib.suppress(ConfigError):
                 if not may_be_governed(self.options.home, *get_step_outputs_and_ancestors(context)):
@@ -445,58 +447,58 @@ class Gate:
         Raises:
             StepError: the step is refused or still deferred, or it needs a decision and gets none.
         """
-        step_key, began = context.step.key, self._clock()
+        step_key, started_at = context.step.key, self._clock()
         options = self.resolve_options(context)
 
-        def log_wait(answer: StepResponse, needs: str, left_s: float) -> None:
+        def log_wait(response: StepResponse, needs: str, remaining_s: float) -> None:
             text = "Comity: Step %s is waiting up to %.0f s for %s (intent %s)."
-            context.log.info(text, facts.form.step, left_s, needs, answer.intent[:INTENT_SHOWN])
+            context.log.info(text, facts.request.step, remaining_s, needs, response.intent[:INTENT_ID_CHARS])
 
         try:
             client = RetryingClient(
                 self.get_client(), self.options.wait_max_s, self._clock, self._pause, context.log.warning
             )
-            form, code = attach_sources(
+            request, code = attach_sources(
                 self._build_step_request(facts, options),
                 options.code,
                 load_asset_sources(options.sources, facts.output_assets),
             )
-            answer = request_decision(client, form, self.options.wait_max_s, log_wait, code.root)
+            response = request_decision(client, request, self.options.wait_max_s, log_wait, code.root)
         except (NodeUnreachableError, ConfigError) as exc:
             # A worker has no list of its own. It has waited for the node already, so it does not ask for the list.
             waited = isinstance(exc, NodeUnreachableError) and isinstance(self.options.home, WorkerAccess)
-            if not waited and not may_be_governed(self.options.home, facts.output_assets, facts.origins):
+            if not waited and not may_be_governed(self.options.home, facts.output_assets, facts.ancestors):
                 return None
-            what = f"Step {step_key} may be covered by a policy, but Comity could not get a decision"
-            raise build_node_unavailable_error(what, exc) from exc
+            error_prefix = f"Step {step_key} may be covered by a policy, but Comity could not get a decision"
+            raise build_node_unavailable_error(error_prefix, exc) from exc
         except NodeError as exc:
-            if not isinstance(exc, DENIED) and self._is_in_audit_mode(facts):
+            if not isinstance(exc, DENIAL_ERRORS) and self._is_in_audit_mode(facts):
                 return None
             raise build_submission_error(step_key, exc) from exc
-        if answer.in_audit_mode:
-            self._get_cached_decision(context).observed = AuditModeStep(client, form, answer)
-        if answer.outcome == "ungoverned" and not answer.governed_inputs:
+        if response.in_audit_mode:
+            self._get_cached_decision(context).audit_step = AuditModeStep(client, request, response)
+        if response.outcome == "ungoverned" and not response.governed_inputs:
             return None
-        if answer.outcome in GOES_AHEAD:
-            if answer.outcome == "restrict":
-                _downgrade_run_outcome(context, answer.outcome)
+        if response.outcome in RUNNABLE_OUTCOMES:
+            if response.outcome == "restrict":
+                _downgrade_run_outcome(context, response.outcome)
             # If no output is judged, only the governed inputs are verified.
             return GovernedStep(
                 client,
-                form,
-                answer,
+                request,
+                response,
                 code,
                 wait_max_s=options.wait_max_s,
-                origins=facts.origins,
+                ancestors=facts.ancestors,
                 unbound=options.unbound,
                 may_govern=partial(may_be_governed, options.home, ()),
                 tables=self.get_engine_tables(context),
             )
-        if answer.outcome == "refuse":
+        if response.outcome == "refuse":
             # The step's retry policy sees the failure. The run's retry policy reads the tags.
             tags = build_no_retry_tags(context.dagster_run, RETRY_ON_FAILURE_TAG, "false")
             context.instance.add_run_tags(context.run_id, tags)
-        raise build_not_permitted_error(step_key, answer, self._clock() - began, _RUN_AGAIN)
+        raise build_not_permitted_error(step_key, response, self._clock() - started_at, _REEXECUTE_HINT)
 
     def _is_in_audit_mode(self, facts: StepFacts) -> bool:
         """Whether everything that a step makes is in audit mode, so that a fault of the node must not stop it."""
@@ -507,19 +509,19 @@ class Gate:
 
     def _build_step_request(self, facts: StepFacts, options: GateOptions) -> StepRequest:
         """The step's request. It acts under the first of: requester, preview, the run's ticket, given credential."""
-        form, requester = facts.form, options.requester
-        purpose = options.purpose.resolve((output.asset for output in form.outputs), form.purpose)
+        request, requester = facts.request, options.requester
+        purpose = options.purpose.resolve((output.asset for output in request.outputs), request.purpose)
         if requester is not None:
             credential, ticket = requester.credential, self._get_or_sign_ticket(requester, facts, purpose)
         else:
-            credential, ticket = select_credential_or_ticket(options.credential, form.ticket)
+            credential, ticket = select_credential_or_ticket(options.credential, request.ticket)
         return replace(
-            form,
+            request,
             outputs=[
-                replace(out, has_reader=options.weak_signs.has_reader(out.asset)) for out in form.outputs
+                replace(out, has_reader=options.weak_signs.has_reader(out.asset)) for out in request.outputs
             ],
             code=options.code.digest,
-            location=options.location or form.location,
+            location=options.location or request.location,
             revision=options.revision,
             purpose=purpose,
             credential=credential,
@@ -530,14 +532,14 @@ class Gate:
 
     def _get_or_sign_ticket(self, requester: Requester, facts: StepFacts, purpose: str) -> str:
         """The launch ticket of the run for a purpose. It covers all assets of the run, and the step's partitions."""
-        partitions = sorted({output.partition for output in facts.form.outputs} - {""})
-        run_and_purpose = facts.form.run, purpose, *partitions
+        partitions = sorted({output.partition for output in facts.request.outputs} - {""})
+        run_and_purpose = facts.request.run, purpose, *partitions
         with self._lock:
             if run_and_purpose not in self._tickets:
                 ticket = requester.sign_ticket(
                     TicketFacts(
-                        run=facts.form.run,
-                        job=facts.form.job,
+                        run=facts.request.run,
+                        job=facts.request.job,
                         assets=facts.run_assets,
                         partitions=tuple(partitions),
                         purpose=purpose,
@@ -568,12 +570,12 @@ def _downgrade_run_outcome(context: StepExecutionContext, outcome: str) -> None:
     Only the launch gate makes the tag. Without it nothing happens. Steps that read results of the same run are decided
     when they begin, and a permitted step may still fail.
     """
-    if OUTCOME not in context.dagster_run.tags or outcome not in _OUTCOMES_FROM_LOWEST:
+    if OUTCOME not in context.dagster_run.tags or outcome not in _OUTCOMES_WORST_FIRST:
         return
     # Another step of the run may have changed the tag since this process began.
     run = context.instance.get_run_by_id(context.run_id)
     run_outcome = run.tags.get(OUTCOME, "") if run is not None else ""
-    if run_outcome not in _OUTCOMES_FROM_LOWEST:
+    if run_outcome not in _OUTCOMES_WORST_FIRST:
         return
-    if _OUTCOMES_FROM_LOWEST.index(outcome) < _OUTCOMES_FROM_LOWEST.index(run_outcome):
+    if _OUTCOMES_WORST_FIRST.index(outcome) < _OUTCOMES_WORST_FIRST.index(run_outcome):
         context.instance.add_run_tags(context.run_id, {OUTCOME: outcome})

@@ -51,7 +51,7 @@ from comity.dagster_bridge.introspection.run_previews import install_preview_hoo
 from comity.dagster_bridge.introspection.version_check import check_dagster_compatibility
 from comity.dagster_bridge.ungoverned_tests import is_in_test_mode
 from comity.node.client.connections import HOME_VARIABLE
-from comity.node.client.local_node import OUTSIDE, LocalNode
+from comity.node.client.local_node import EXTERNAL_DOMAIN, LocalNode
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.caller import list_calling_files, measure_caller
 from comity.steps.evidence.measurement import (
@@ -64,7 +64,7 @@ from comity.steps.evidence.sources import build_sources_spec
 from comity.steps.node_access.attesting_client import get_configured_device, with_device_kind
 from comity.steps.node_access.launch_tickets import Requester, resolve_requester
 from comity.steps.node_access.node_location import NodeLocation, resolve_project_node
-from comity.steps.node_access.preview_selection import PREVIEW, detect_preview
+from comity.steps.node_access.preview_selection import PREVIEW_PREFIX, detect_preview
 from comity.steps.project_stores.stored_content import DataLocation
 from comity.steps.storage.disk.local_paths import parse_local_path
 
@@ -118,17 +118,17 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
     _check_definitions(definitions)
     _validate_govern_options(socket, token, credential, requester, ticket)
     code, entry = _measure_code(code_root)
-    place = _resolve_node_location(home, socket, code)
-    definitions = _add_partner_inputs(_adapt_for_local_node(definitions, place))
-    credential, requester = resolve_requester(credential, requester, ticket, place)
+    node_location = _resolve_node_location(home, socket, code)
+    definitions = _add_partner_inputs(_adapt_for_local_node(definitions, node_location))
+    credential, requester = resolve_requester(credential, requester, ticket, node_location)
     options = GateOptions(
         code=code,
-        home=place,
+        home=node_location,
         socket=Path(socket) if socket is not None else None,
         token=token,
         purpose=collect_purposes(definitions, purpose),
         credential=credential,
-        preview=credential if credential.startswith(PREVIEW) else detect_preview(os.environ),
+        preview=credential if credential.startswith(PREVIEW_PREFIX) else detect_preview(os.environ),
         requester=requester,
         location=location,
         revision=revision,
@@ -136,7 +136,7 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
         unbound=UnhashedDataOptions(unbound_reads, unbound_writes, preview_writes),
         data=dict(data or {}),
         stores=collect_reversibility(definitions, set(iter_engine_assets(definitions, data or {}))),
-        unseen=frozenset(iter_uncheckable_assets(definitions, data or {})),
+        uncheckable=frozenset(iter_uncheckable_assets(definitions, data or {})),
         sources=build_source_loaders(definitions, entry) if entry is not None else {},
         weak_signs=collect_export_hints(definitions),
     )
@@ -150,8 +150,8 @@ def _install_gate(definitions: dg.Definitions, gate: Gate) -> dg.Definitions:
 
 def _add_copy_sensors(definitions: dg.Definitions, gate: Gate) -> dg.Definitions:
     """The definitions with the sensors that copy approved versions, unless nothing is copied from here."""
-    is_apart = isinstance(gate.options.home, LocalNode) or bool(gate.options.preview)
-    if is_apart or is_step_process() or is_in_test_mode():
+    is_non_production = isinstance(gate.options.home, LocalNode) or bool(gate.options.preview)
+    if is_non_production or is_step_process() or is_in_test_mode():
         return definitions
     from comity.dagster_bridge.gate.copy_sensor import with_copy_sensors
 
@@ -167,18 +167,18 @@ def _add_partner_inputs(definitions: dg.Definitions) -> dg.Definitions:
     )
 
 
-def _adapt_for_local_node(definitions: dg.Definitions, place: NodeLocation | None) -> dg.Definitions:
+def _adapt_for_local_node(definitions: dg.Definitions, node_location: NodeLocation | None) -> dg.Definitions:
     """Under a local node, let samples replace partners' assets. If it has rules, keep results in its folder."""
-    if not isinstance(place, LocalNode) or is_in_test_mode():
+    if not isinstance(node_location, LocalNode) or is_in_test_mode():
         return definitions
-    definitions = with_partner_samples(definitions, place, apart=place.ruled)
-    if not place.ruled:
+    definitions = with_partner_samples(definitions, node_location, is_isolated=node_location.ruled)
+    if not node_location.ruled:
         return definitions
     keys = {output.io_manager_key for op in iter_ops(definitions) for output in op.output_defs} | {IO_MANAGER}
     # Dagster cannot replace an IO manager that an asset brings itself. The gate refuses the steps that write with it.
     keys -= {key for assets in iter_executable_assets(definitions) for key in assets.resource_defs}
     return adapt_for_trial_run(
-        definitions, dg.FilesystemIOManager(base_dir=str(place.data_dir)), OUTSIDE, keys
+        definitions, dg.FilesystemIOManager(base_dir=str(node_location.data_dir)), EXTERNAL_DOMAIN, keys
     )
 
 
@@ -189,15 +189,15 @@ def _build_launcher_facts(definitions: dg.Definitions, gate: Gate) -> GateFacts:
     return GateFacts(
         code=options.code.digest,
         context=with_device_kind(measure_context(options.code)),
-        purpose=options.purpose.otherwise,
+        purpose=options.purpose.default,
         credential=options.credential,
         location=options.location,
         revision=options.revision,
         asks_at_step=options.requester is not None,
         stores=dict(sorted(options.stores.items())),
-        unseen=tuple(sorted(options.unseen)),
-        purposes=dict(sorted(options.purpose.of_assets.items())),
-        sources=build_sources_spec({name: source.lists for name, source in sources.items()}),
+        unseen=tuple(sorted(options.uncheckable)),
+        purposes=dict(sorted(options.purpose.by_asset.items())),
+        sources=build_sources_spec({name: source.file_lists for name, source in sources.items()}),
         pooled=tuple(sorted(iter_pooled_asset_ids(definitions))),
     )
 
@@ -296,16 +296,16 @@ def warn_about_misspelled_publish(definitions: dg.Definitions) -> None:
     Other names may belong to other code locations that share the IO manager.
     """
     names = {"/".join(key.path) for assets in iter_executable_assets(definitions) for key in assets.keys}
-    shared: Mapping[str, Any] = definitions.resources or {}
-    for manager in shared.values():
+    resources: Mapping[str, Any] = definitions.resources or {}
+    for manager in resources.values():
         published: list[str] = (
             getattr(manager, "publish", []) if isinstance(manager, VersionedIOManager) else []
         )
         for name in published:
-            near = difflib.get_close_matches(name, names.difference(published), n=1)
-            if name not in names and "*" not in name and near:
+            close_matches = difflib.get_close_matches(name, names.difference(published), n=1)
+            if name not in names and "*" not in name and close_matches:
                 log.warning(
                     "`publish` lists %s, which is not an asset in this code location. Did you mean %s?",
                     name,
-                    near[0],
+                    close_matches[0],
                 )

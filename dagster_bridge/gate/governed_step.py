@@ -60,11 +60,15 @@ from comity.steps.lifecycle.errors import (
     build_input_missing_error,
     translate_store_errors,
 )
-from comity.steps.lifecycle.permit_requests import PERMITTED
+from comity.steps.lifecycle.permit_requests import PERMITTED_OUTCOMES
 from comity.steps.lifecycle.starts import get_output_slot
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
-from comity.steps.project_stores.enforceable import NO_ROWS, OutputUnderPermit, describe_non_table_return
+from comity.steps.project_stores.enforceable import (
+    NON_DATA_TYPES,
+    OutputUnderPermit,
+    describe_non_table_return,
+)
 from comity.steps.project_stores.stored_content import (
     DATA,
     DataLocation,
@@ -108,14 +112,14 @@ OBLIGATIONS: Final = "comity/obligations"
 class GovernedStep(StepLifecycle):
     """A step of Dagster that a policy covers, with the node's answer."""
 
-    origins: frozenset[str]
+    ancestors: frozenset[str]
     """Every asset that the outputs come from, however far up."""
     unbound: UnhashedDataOptions
     may_govern: Callable[[frozenset[str]], bool]
     """Whether a policy may cover any of these assets."""
     tables: EngineTables
     """The declared places of data, among them the tables in engines."""
-    not_verified: frozenset[str] = frozenset()
+    unverified_inputs: frozenset[str] = frozenset()
     """Governed inputs whose data were not compared with their records."""
     metadata_withheld: int = 0
     """Entries that the step's functions attached, and that were withheld from Dagster's log."""
@@ -129,14 +133,14 @@ class GovernedStep(StepLifecycle):
     _has_seen_withheld: bool = False
     """Whether a result came while the permit withheld data, or had columns that the permit does not list."""
     _output_keys: dict[str, dg.AssetKey] | None = None
-    _places: dict[str, str] = field(default_factory=dict[str, str])
+    _location_hashes: dict[str, str] = field(default_factory=dict[str, str])
     """By asset: `PLACE`."""
     _inputs_by_output: dict[str, list[str] | None] = field(init=False)
 
     def __post_init__(self) -> None:
-        self._inputs_by_output = {output.asset: output.reads for output in self.form.outputs}
+        self._inputs_by_output = {output.asset: output.reads for output in self.request.outputs}
         self.checks = CheckReporter(
-            self.client, self.reads, frozenset(self._inputs_by_output), realm=self.answer.apart
+            self.client, self.reads, frozenset(self._inputs_by_output), realm=self.response.apart
         )
 
     @property
@@ -144,8 +148,8 @@ class GovernedStep(StepLifecycle):
         """Whether the step's functions see values that its outputs may not have."""
         return (
             self._has_seen_withheld
-            or self.answer.outcome == "restrict"
-            or any(output.mode == "restrict" or output.obligations for output in self.answer.outputs)
+            or self.response.outcome == "restrict"
+            or any(output.mode == "restrict" or output.obligations for output in self.response.outputs)
         )
 
     def begin(self, context: StepExecutionContext) -> None:
@@ -162,15 +166,15 @@ class GovernedStep(StepLifecycle):
         self._verify_observed_assets(context)
         if self.has_permit:
             self._require_current_views(context)
-            require_sealed_between_ops(context, self.answer)
-            if self.withholds_data or self.answer.sealed:
+            require_sealed_between_ops(context, self.response)
+            if self.withholds_data or self.response.sealed:
                 self._require_no_custom_type_checks(context)
             self._start_outputs(context)
             self._describe_shared_partitionings(context)
         self.client.enable_retries(context.log.warning)
 
     def _describe_shared_partitionings(self, context: StepExecutionContext) -> None:
-        shared = {AssetName.from_id(asset).path: asset for asset in self.answer.shared}
+        shared = {AssetName.from_id(asset).path: asset for asset in self.response.shared}
         for _, key in self.get_op_outputs(context):
             if asset := shared.get(get_step_asset_id(context, key)):
                 definition = context.job_def.asset_layer.get(key).partitions_def
@@ -180,7 +184,7 @@ class GovernedStep(StepLifecycle):
         """Repeat the checks that depend on the permit, after a second decision has narrowed it."""
         if self.withholds_data:
             self._require_no_custom_type_checks(context)
-        recorded = {asset for asset, _ in self.done}
+        recorded = {asset for asset, _ in self.recorded_outputs}
         for name, key in self.get_op_outputs(context):
             if not self.lakes.get(key):
                 continue
@@ -222,23 +226,25 @@ class GovernedStep(StepLifecycle):
         outputs, name = self._list_permitted_partitions(context, key), get_step_asset_id(context, key)
         if not outputs:
             return None
-        declared = next((output.columns for output in self.form.outputs if output.asset == name), None) or ()
-        place = self.get_declared_location(context, key)
+        declared = (
+            next((output.columns for output in self.request.outputs if output.asset == name), None) or ()
+        )
+        location = self.get_declared_location(context, key)
         return OutputUnderPermit(
-            self.answer,
+            self.response,
             max(outputs, key=is_withholding_data),
             declared,
-            None if isinstance(place, Table) else place,
+            None if isinstance(location, Table) else location,
         )
 
     def require_in_place_write_allowed(self, asset: str, writer: str) -> None:
-        """Raise `WriteRefused` in a dry, sampled or isolated run, or as `require_apart`: `writer` would overwrite."""
-        if self.answer.way != "staged":
+        """Raise `WriteRefused` in a dry, sampled or isolated run, or as `require_preview_isolation`: `writer` would overwrite."""
+        if self.response.way != "staged":
             raise WriteRefused(
-                f"{asset} must be kept separate from production data (execution mode {self.answer.way}), but"
+                f"{asset} must be kept separate from production data (execution mode {self.response.way}), but"
                 f" {writer} does not support that.",
-                [CodedReason("not_kept_apart", {"way": self.answer.way})],
-                self.answer,
+                [CodedReason("not_kept_apart", {"way": self.response.way})],
+                self.response,
             )
         self.require_preview_isolation(asset, writer)
 
@@ -247,13 +253,13 @@ class GovernedStep(StepLifecycle):
 
         `writer` names a store that does not know previews, and so would replace production's data.
         """
-        if self.answer.apart and self.unbound.previews == "refuse":
+        if self.response.apart and self.unbound.previews == "refuse":
             raise WriteRefused(
-                f"{asset} is being materialized in {self.answer.apart}, but {writer} would overwrite"
+                f"{asset} is being materialized in {self.response.apart}, but {writer} would overwrite"
                 " production data. Configure separate storage for previews, and confirm this with"
                 " govern(defs, preview_writes='allow').",
-                [CodedReason("preview_not_apart", {"realm": self.answer.apart})],
-                self.answer,
+                [CodedReason("preview_not_apart", {"realm": self.response.apart})],
+                self.response,
             )
 
     def require_unhashed_write_allowed(
@@ -266,16 +272,16 @@ class GovernedStep(StepLifecycle):
         """
         self.require_not_virtual(output, context, output_name)
         writes = self.unbound.writes
-        if writes == "allow" or (writes == "recorded" and self.answer.records_unbound):
+        if writes == "allow" or (writes == "recorded" and self.response.records_unbound):
             return
-        if self.may_govern(self.origins | {AssetName.from_id(output.asset).path}):
+        if self.may_govern(self.ancestors | {AssetName.from_id(output.asset).path}):
             raise WriteRefused(
                 f"{output.asset} is governed, but {describe_output_writer(context, output_name)} does not report where"
                 " the data is stored, so the data could never be verified. Specify the location in the"
                 f" asset's `{DATA}` metadata, or allow unverifiable outputs with govern(defs,"
                 " unbound_writes='allow').",
                 [CodedReason("output_not_bound", {"asset": output.asset})],
-                self.answer,
+                self.response,
             )
 
     def require_not_virtual(
@@ -290,7 +296,7 @@ class GovernedStep(StepLifecycle):
                 " steps did not read. Return the table, or declare the view as a comity.Table in the"
                 f" asset's `{DATA}` metadata.",
                 [CodedReason("output_not_bound", {"asset": output.asset})],
-                self.answer,
+                self.response,
             )
 
     def get_declared_location(self, context: StepExecutionContext, key: dg.AssetKey) -> DataLocation | None:
@@ -301,13 +307,13 @@ class GovernedStep(StepLifecycle):
             )
         except ConfigError as exc:
             cause = CodedReason("facts_invalid", message=str(exc))
-            raise StepRefused(str(exc), [cause], self.answer) from exc
+            raise StepRefused(str(exc), [cause], self.response) from exc
 
     def redact_result(self, result: object) -> object:
         """The part of a result that Dagster may see.
 
         If data are withheld or sealed, metadata could show them, and are removed. Outputs keep their metadata for
-        the IO manager; `ProjectStores.for_log` removes these.
+        the IO manager; `ProjectStores.redact_for_log` removes these.
         """
         self._has_seen_withheld = self.withholds_data or self._has_unlisted_columns(result)
         if not (self._has_seen_withheld or self.has_sealed_data):
@@ -318,31 +324,31 @@ class GovernedStep(StepLifecycle):
 
     def build_decision_metadata(self, output: PermittedOutput) -> Metadata:
         """The metadata of a materialization that describe the decision behind it."""
-        answer = self._begun.get(get_output_slot(output), self).answer
+        response = self._started_outputs.get(get_output_slot(output), self).response
         metadata: Metadata = {
             OUTCOME: dg.MetadataValue.text(output.mode),
-            INTENT: dg.MetadataValue.text(self.answer.intent),
-            PERMIT: dg.MetadataValue.text(answer.permit),
+            INTENT: dg.MetadataValue.text(self.response.intent),
+            PERMIT: dg.MetadataValue.text(response.permit),
         }
-        if self.answer.apart:
-            metadata[REALM] = dg.MetadataValue.text(self.answer.apart)
+        if self.response.apart:
+            metadata[REALM] = dg.MetadataValue.text(self.response.apart)
         name = AssetName.from_id(output.asset)
-        place = self._places.get(name.path)
-        if place:
-            metadata[PLACE] = dg.MetadataValue.text(place)
-        if self.answer.way != "staged":
-            metadata[WAY] = dg.MetadataValue.text(self.answer.way)
-        if self.answer.ways:
-            metadata[WAY_REASON] = dg.MetadataValue.text(self.answer.way_reason)
+        location = self._location_hashes.get(name.path)
+        if location:
+            metadata[PLACE] = dg.MetadataValue.text(location)
+        if self.response.way != "staged":
+            metadata[WAY] = dg.MetadataValue.text(self.response.way)
+        if self.response.ways:
+            metadata[WAY_REASON] = dg.MetadataValue.text(self.response.way_reason)
             metadata[WAYS] = dg.MetadataValue.json(
                 [
                     {
-                        "way": way.way,
-                        "outcome": way.outcome,
-                        "chosen": way.chosen,
-                        "causes": [cause.code for cause in way.causes],
+                        "way": mode.way,
+                        "outcome": mode.outcome,
+                        "chosen": mode.chosen,
+                        "causes": [cause.code for cause in mode.causes],
                     }
-                    for way in self.answer.ways
+                    for mode in self.response.ways
                 ]
             )
         if output.obligations:
@@ -350,9 +356,9 @@ class GovernedStep(StepLifecycle):
         if self.metadata_withheld:
             metadata[METADATA_WITHHELD] = dg.MetadataValue.int(self.metadata_withheld)
         inputs = self._inputs_by_output.get(name.path)
-        not_verified = self.not_verified if inputs is None else self.not_verified.intersection(inputs)
-        if not_verified:
-            metadata[INPUTS_NOT_BOUND] = dg.MetadataValue.json(sorted(not_verified))
+        unverified = self.unverified_inputs if inputs is None else self.unverified_inputs.intersection(inputs)
+        if unverified:
+            metadata[INPUTS_NOT_BOUND] = dg.MetadataValue.json(sorted(unverified))
         if self.reads:
             metadata[INPUTS] = dg.MetadataValue.json(
                 [
@@ -378,11 +384,11 @@ class GovernedStep(StepLifecycle):
         return self._output_keys.items()
 
     def list_input_partitions(self, asset: str) -> list[str]:
-        return [step_input.partition for step_input in self.form.inputs if step_input.asset == asset]
+        return [step_input.partition for step_input in self.request.inputs if step_input.asset == asset]
 
     def _has_unlisted_columns(self, result: object) -> bool:
         """Whether the permit lists columns, and a result is a table with further columns."""
-        declared = {column for output in self.answer.outputs for column in output.columns}
+        declared = {column for output in self.response.outputs for column in output.columns}
         untyped: Any = result
         value = untyped.value if isinstance(result, (dg.Output, dg.MaterializeResult)) else untyped
         if not declared or isinstance(value, Query):
@@ -396,16 +402,16 @@ class GovernedStep(StepLifecycle):
 
         Any custom type check counts, also that of an inner type, whatever it reports.
         """
-        why = "is restricted by its permit" if self.withholds_data else "is sealed"
+        reason = "is restricted by its permit" if self.withholds_data else "is sealed"
         for output in context.op_def.output_defs:
             if has_custom_type_check(output.dagster_type):
                 raise WriteRefused(
-                    f"The output of step {self.name} {why}, but the type check for"
+                    f"The output of step {self.name} {reason}, but the type check for"
                     f" {output.dagster_type.display_name} would report on all of its data. A custom Dagster"
                     " type check could expose protected values in the event log. Annotate the output as a"
                     " plain pandas.DataFrame or pyarrow.Table.",
                     [CodedReason("type_reports_values", {"type": output.dagster_type.display_name})],
-                    self.answer,
+                    self.response,
                 )
 
     def _start_outputs(self, context: StepExecutionContext) -> None:
@@ -417,17 +423,17 @@ class GovernedStep(StepLifecycle):
         op_outputs = list(self.get_op_outputs(context))
         keys = [key for _, key in op_outputs]
         self.dbt = find_dbt_models(context, keys, self.tables)
-        in_engines = self._check_engine_outputs(context) if self.dbt is None else set[dg.AssetKey]()
-        outside_engines = [(name, key) for name, key in op_outputs if key not in in_engines]
+        engine_keys = self._check_engine_outputs(context) if self.dbt is None else set[dg.AssetKey]()
+        outside_engines = [(name, key) for name, key in op_outputs if key not in engine_keys]
         # An asset that names a column of data subjects is refused if Comity will not see its rows.
-        require_indexable_subjects(context, outside_engines, self.answer)
+        require_indexable_subjects(context, outside_engines, self.response)
         if self.dbt is not None:
             starting = self._select_permitted_models(context, keys)
             # If the permit relies on the code's authors or reviews, the source files must not change.
-            sources = self.form.sources if self.answer.holds_sources else None
-            self.dbt.set_plan(starting, sources, self.answer.left_out)
+            sources = self.request.sources if self.response.holds_sources else None
+            self.dbt.set_plan(starting, sources, self.response.left_out)
         else:
-            starting = self._prepare_stores(context, in_engines)
+            starting = self._prepare_stores(context, engine_keys)
         if not op_outputs:
             starting = self._prepare_inner_op(context)
         elif not starting:
@@ -435,21 +441,21 @@ class GovernedStep(StepLifecycle):
             self.require_permitted_output(
                 get_step_asset_id(context, keys[0]), list_output_partitions(context, keys[0])[0]
             )
-        if self.answer.sealed:
+        if self.response.sealed:
             # Some outputs must be encrypted. A store cannot do that if the function may write the data elsewhere.
             elsewhere = self._find_possible_direct_writes(context)
-            self.sealable = {
-                asset for asset in self.sealable if AssetName.from_id(asset).path not in elsewhere
+            self.sealable_assets = {
+                asset for asset in self.sealable_assets if AssetName.from_id(asset).path not in elsewhere
             }
         if self.tables.is_trial:
             # In a trial, a folder of the node replaces every store. So only Comity could copy an output to partners.
-            self.copied_from |= {output.asset for output in starting}
+            self.exchange_copy_assets |= {output.asset for output in starting}
         # The ops of a graph share one intent, so an earlier op may have recorded the start, in another process.
         may_reuse_start = context.node_handle.parent is not None and context.previous_attempt_count == 0
         has_verified_inputs = any(
-            self.should_verify_input(step_input.asset) for step_input in self.form.inputs
+            self.should_verify_input(step_input.asset) for step_input in self.request.inputs
         )
-        self.start(starting, has_read=has_verified_inputs, goes_on=may_reuse_start)
+        self.start(starting, has_read=has_verified_inputs, is_continuation=may_reuse_start)
         if not op_outputs and self.has_sealed_data:
             # Fetch the key now: the permit may end before the op does.
             self.get_intermediate_key()
@@ -461,7 +467,7 @@ class GovernedStep(StepLifecycle):
         }
 
     def _prepare_stores(
-        self, context: StepExecutionContext, in_engines: set[dg.AssetKey]
+        self, context: StepExecutionContext, engine_keys: set[dg.AssetKey]
     ) -> list[PermittedOutput]:
         """The partitions to start in a step without dbt. Raises `StepError` if a store cannot keep to the permit.
 
@@ -469,17 +475,18 @@ class GovernedStep(StepLifecycle):
         preview, other stores need `preview_writes="allow"`, and must not have production's known location.
         An output with neither a value nor a declared place gets no digest, so it may be refused under `unbound_writes`.
         """
-        if self.answer.apart and self.unbound.previews == "refuse":
+        if self.response.apart and self.unbound.previews == "refuse":
             for name, writer in iter_unisolated_outputs(context):
                 self.require_preview_isolation(name, writer)
-        unseen = self._check_non_tabular_exports(context, in_engines)
+        non_tabular = self._check_non_tabular_exports(context, engine_keys)
         require_enforceable(
-            context, lambda key: None if key in in_engines | unseen else self.get_output_permit(context, key)
+            context,
+            lambda key: None if key in engine_keys | non_tabular else self.get_output_permit(context, key),
         )
         starting: list[PermittedOutput] = []
         for output_name, key in self.get_op_outputs(context):
             manager = get_output_manager(context, output_name)
-            if key in in_engines:
+            if key in engine_keys:
                 partitions = list_output_partitions(context, key)
                 outputs = [
                     self.require_permitted_output(get_step_asset_id(context, key), partition)
@@ -490,56 +497,58 @@ class GovernedStep(StepLifecycle):
                 manager.prepare_step(self, key, outputs)
             else:
                 outputs = self.require_storable(context, output_name, key, has_value=manager is not None)
-                place = hash_output_location(context, output_name, manager)
+                location = hash_output_location(context, output_name, manager)
                 self.register_output_location(
-                    context, key, place, describe_output_writer(context, output_name)
+                    context, key, location, describe_output_writer(context, output_name)
                 )
             starting += outputs
         return starting
 
     def _check_non_tabular_exports(
-        self, context: StepExecutionContext, in_engines: set[dg.AssetKey]
+        self, context: StepExecutionContext, engine_keys: set[dg.AssetKey]
     ) -> set[dg.AssetKey]:
         """The exports whose functions return no table. Raises `WriteRefused` unless they read only closed exports."""
-        unseen: set[dg.AssetKey] = set()
-        for origin in iter_step_producers(context):
-            under_permit = None if origin.key in in_engines else self.get_output_permit(context, origin.key)
+        non_tabular: set[dg.AssetKey] = set()
+        for producer in iter_step_producers(context):
+            under_permit = (
+                None if producer.key in engine_keys else self.get_output_permit(context, producer.key)
+            )
             if under_permit is None or not under_permit.permitted.has_allowlist:
                 continue
-            if issubclass(kind := origin.infer_value_type(), NO_ROWS):
+            if issubclass(value_type := producer.infer_value_type(), NON_DATA_TYPES):
                 with translate_store_errors(
                     WriteRefused,
-                    f"Cannot start materializing {get_step_asset_id(context, origin.key)}",
-                    self.answer,
+                    f"Cannot start materializing {get_step_asset_id(context, producer.key)}",
+                    self.response,
                 ):
                     self.exports.require_uninspected_export_allowed(
-                        under_permit.permitted, self.answer, describe_non_table_return(kind)
+                        under_permit.permitted, self.response, describe_non_table_return(value_type)
                     )
-                unseen.add(origin.key)
-        return unseen
+                non_tabular.add(producer.key)
+        return non_tabular
 
     def _prepare_inner_op(self, context: StepExecutionContext) -> list[PermittedOutput]:
         """Return all permitted outputs of the graph around this op, and note those that can be copied and sealed.
 
         The op makes no asset by itself, but its results become a part of what the graph makes.
         """
-        starting = [output for output in self.answer.outputs if output.mode in PERMITTED]
+        starting = [output for output in self.response.outputs if output.mode in PERMITTED_OUTCOMES]
         names = {
             escape_asset_name(get_step_asset_id(context, key))
             for key in iter_publishable_assets(context.job_def, context.assets_def)
         }
         in_files = {output.asset for output in starting if AssetName.from_id(output.asset).path in names}
-        self.copied_from |= in_files
-        self.sealable |= in_files
+        self.exchange_copy_assets |= in_files
+        self.sealable_assets |= in_files
         return starting
 
     def _find_possible_direct_writes(self, context: StepExecutionContext) -> set[str]:
         """The outputs that declare a place, and whose functions may write there or return a query."""
         return {
-            escape_asset_name(get_step_asset_id(context, origin.key))
-            for origin in iter_step_producers(context)
-            if origin.infer_value_type() in (object, NoneType)
-            and self.get_declared_location(context, origin.key) is not None
+            escape_asset_name(get_step_asset_id(context, producer.key))
+            for producer in iter_step_producers(context)
+            if producer.infer_value_type() in (object, NoneType)
+            and self.get_declared_location(context, producer.key) is not None
         }
 
     def _check_engine_outputs(self, context: StepExecutionContext) -> set[dg.AssetKey]:
@@ -548,74 +557,76 @@ class GovernedStep(StepLifecycle):
         These raise `WriteRefused` if they cannot be held to their permit, or must be kept apart from production's table
         and are not. An output whose function may return a data frame (`unknown`) can be refused only in a preview.
         """
-        makings = self.tables.infer_write_kinds(context)
-        for key, making in makings.items():
+        write_kinds = self.tables.infer_write_kinds(context)
+        for key, write_kind in write_kinds.items():
             under_permit = self.get_output_permit(context, key)
             if under_permit is None:
                 continue
-            stays_in_engine = making != "unknown"
-            if stays_in_engine or self.answer.apart:
+            stays_in_engine = write_kind != "unknown"
+            if stays_in_engine or self.response.apart:
                 self.require_table_isolation(context, key)
             if stays_in_engine:
-                self.tables.check_before_execution(context, key, under_permit, has_query=making == "query")
+                self.tables.check_before_execution(
+                    context, key, under_permit, has_query=write_kind == "query"
+                )
             else:
                 # The function may return a data frame, so this call refuses nothing. It finds the table's old rows.
                 with suppress(StepError):
                     self.tables.check_before_execution(context, key, under_permit, has_query=False)
-        return {key for key, making in makings.items() if making != "unknown"}
+        return {key for key, write_kind in write_kinds.items() if write_kind != "unknown"}
 
     def require_table_isolation(self, context: StepExecutionContext, key: dg.AssetKey) -> None:
         """Raise `WriteRefused` if an output in an engine has to be kept apart, and its table is production's."""
         self.require_in_place_write_allowed(get_step_asset_id(context, key), "its database")
-        if self.answer.apart:
+        if self.response.apart:
             self.register_output_location(
                 context, key, self.tables.hash_table_location(context, key), "its database"
             )
 
     def register_output_location(
-        self, context: StepExecutionContext, key: dg.AssetKey, place: str, writer: str
+        self, context: StepExecutionContext, key: dg.AssetKey, location: str, writer: str
     ) -> None:
         """Note the digest of an output's location. Raises `WriteRefused` if a preview has production's last one."""
         asset = get_step_asset_id(context, key)
         if (
-            place
-            and self.answer.apart
-            and find_latest_metadata_value(context, key, PLACE, without=REALM) == place
+            location
+            and self.response.apart
+            and find_latest_metadata_value(context, key, PLACE, without=REALM) == location
         ):
             raise WriteRefused(
-                f"{asset} is being materialized in {self.answer.apart}, but {writer} stores it in the same"
+                f"{asset} is being materialized in {self.response.apart}, but {writer} stores it in the same"
                 " location as the production version. Configure a different directory or database for this"
                 " preview.",
-                [CodedReason("preview_not_apart", {"realm": self.answer.apart})],
-                self.answer,
+                [CodedReason("preview_not_apart", {"realm": self.response.apart})],
+                self.response,
             )
-        self._places[asset] = place
+        self._location_hashes[asset] = location
 
     def _select_permitted_models(
         self, context: StepExecutionContext, keys: Iterable[dg.AssetKey]
     ) -> list[PermittedOutput]:
-        """The outputs of the dbt models whose selected partitions are all permitted. Raises as `require_in_place`."""
+        """The outputs of the dbt models whose selected partitions are all permitted. Raises as `require_in_place_write_allowed`."""
         permitted: list[PermittedOutput] = []
-        left_out: list[str] = []
+        skipped: list[str] = []
         for key in keys:
             partitions = self._list_permitted_partitions(context, key)
             if len(partitions) == len(list_output_partitions(context, key)):
                 self.require_in_place_write_allowed(get_step_asset_id(context, key), "dbt")
                 permitted += partitions
             else:
-                left_out.append(get_step_asset_id(context, key))
-        log_skipped_models(context.log, self.answer, left_out)
+                skipped.append(get_step_asset_id(context, key))
+        log_skipped_models(context.log, self.response, skipped)
         return permitted
 
     def _list_permitted_partitions(
         self, context: StepExecutionContext, key: dg.AssetKey
     ) -> list[PermittedOutput]:
         """The permitted partitions of an asset. If the function writes others, they are refused."""
-        listed = (
+        candidates = (
             self.find_output(get_step_asset_id(context, key), partition)
             for partition in list_output_partitions(context, key)
         )
-        return [output for output in listed if output is not None and output.mode in PERMITTED]
+        return [output for output in candidates if output is not None and output.mode in PERMITTED_OUTCOMES]
 
     def _verify_unloaded_inputs(self, context: StepExecutionContext) -> None:
         """Verify the governed inputs that are still unread, in their declared places, unless `unbound_reads="allow"`.
@@ -628,20 +639,20 @@ class GovernedStep(StepLifecycle):
             InputMissing: a declared file is missing, or a table that its engine has hashed.
         """
         read = {asset for asset, _ in self.reads}
-        unread = {step_input.asset for step_input in self.form.inputs} - read
+        unread = {step_input.asset for step_input in self.request.inputs} - read
         keys = {get_step_asset_id(context, key): key for key in iter_op_input_keys(context)}
         to_verify = (name for name in keys if name in unread and self.should_verify_input(name))
-        places = {name: self.get_declared_location(context, keys[name]) for name in to_verify}
-        for name, place in places.items():
-            self._verify_at_location(context, keys[name], place)
-        self.not_verified = frozenset(places) - {asset for asset, _ in self.reads}
-        if self.not_verified and self.unbound.reads == "refuse":
-            names = sorted(self.not_verified)
+        locations = {name: self.get_declared_location(context, keys[name]) for name in to_verify}
+        for name, location in locations.items():
+            self._verify_at_location(context, keys[name], location)
+        self.unverified_inputs = frozenset(locations) - {asset for asset, _ in self.reads}
+        if self.unverified_inputs and self.unbound.reads == "refuse":
+            names = sorted(self.unverified_inputs)
             raise ReadRefused(
                 f"Step {self.name} reads {', '.join(names)} without verification. Load each of these assets"
                 " as an input, or allow unverified reads with govern(defs, unbound_reads='declared').",
                 [CodedReason("input_not_bound", {"asset": name}) for name in names],
-                self.answer,
+                self.response,
             )
 
     def _require_current_views(self, context: StepExecutionContext) -> None:
@@ -668,18 +679,20 @@ class GovernedStep(StepLifecycle):
                     self._verify_at_location(context, key, self.get_declared_location(context, key))
 
     def _verify_at_location(
-        self, context: StepExecutionContext, key: dg.AssetKey, place: DataLocation | None
+        self, context: StepExecutionContext, key: dg.AssetKey, location: DataLocation | None
     ) -> None:
-        if place is None or self.unbound.reads == "allow":
+        if location is None or self.unbound.reads == "allow":
             return
         name = get_step_asset_id(context, key)
         partitions = sorted(self.list_input_partitions(name))
-        if isinstance(place, Table):
+        if isinstance(location, Table):
             EngineInput(self, self.tables, context, key).verify(partitions)
             return
         try:
             for partition in partitions:
-                self.read_input(ProjectStoreInput(name, partial(measure_declared_location, place)), partition)
+                self.read_input(
+                    ProjectStoreInput(name, partial(measure_declared_location, location)), partition
+                )
         except FileNotFoundError as exc:
             raise build_input_missing_error(
                 f"{name} was not found at its declared location: {exc}", name

@@ -27,7 +27,7 @@ from comity.steps.lifecycle.errors import ReadRefused, WriteRefused, translate_s
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.project_stores.enforceable import OutputUnderPermit
 from comity.steps.project_stores.stored_content import measure_loaded_value
-from comity.steps.storage.interfaces import LAKE_TABLE, MeasuredVersion
+from comity.steps.storage.interfaces import LAKE_TABLE_MEDIA_TYPE, MeasuredVersion
 
 if TYPE_CHECKING:
     from comity.steps.lakes.snapshot import LakeSnapshot
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 def prepare_lake_outputs(
-    course: StepLifecycle,
+    lifecycle: StepLifecycle,
     context: StepExecutionContext,
     output_name: str,
     under_permit: OutputUnderPermit | None,
@@ -52,21 +52,21 @@ def prepare_lake_outputs(
         return {}
     from comity.steps.lakes.writing import LakeOutput
 
-    storing, outputs = build_output_context(context, output_name, None), dict[str, LakeOutput]()
+    output_context, outputs = build_output_context(context, output_name, None), dict[str, LakeOutput]()
     with translate_store_errors(
-        WriteRefused, f"Cannot start materializing {under_permit.permitted.asset}", course.answer
+        WriteRefused, f"Cannot start materializing {under_permit.permitted.asset}", lifecycle.response
     ):
-        for partition in list_context_partitions(storing):
-            of_partition = replace(
+        for partition in list_context_partitions(output_context):
+            partition_permit = replace(
                 under_permit,
-                permitted=course.require_permitted_output(under_permit.permitted.asset, partition),
+                permitted=lifecycle.require_permitted_output(under_permit.permitted.asset, partition),
             )
-            opened, where = (
-                partial(open_lake_snapshot, manager, storing, partition),
-                get_output_partition_filter(manager, storing, partition),
+            open_lake, where = (
+                partial(open_lake_snapshot, manager, output_context, partition),
+                get_output_partition_filter(manager, output_context, partition),
             )
-            outputs[partition] = LakeOutput(course, of_partition, opened, outputs.values(), where)
-            outputs[partition].validate_before_write(get_lake_write_mode(manager, storing))
+            outputs[partition] = LakeOutput(lifecycle, partition_permit, open_lake, outputs.values(), where)
+            outputs[partition].validate_before_write(get_lake_write_mode(manager, output_context))
     return outputs
 
 
@@ -74,42 +74,44 @@ class LakeInput:
     """An input whose partitions are verified by their files, and then loaded by its IO manager."""
 
     def __init__(self, course: StepLifecycle, name: str, manager: Any, context: dg.InputContext) -> None:
-        self._course, self._name, self._manager, self._context = course, name, manager, context
-        self._hashed: dict[str, LakeSnapshot] = {}
+        self._lifecycle, self._name, self._manager, self._context = course, name, manager, context
+        self._hashed_tables: dict[str, LakeSnapshot] = {}
 
     def measure_partition(self, partition: str) -> MeasuredVersion | None:
         """The content of a partition; None if it is not in a lake table, or its record has another kind of digest."""
         if not get_lake_manager_kind(self._manager):
             return None
-        recorded = self._course.fetch_recorded_media_type(self._name, partition)
-        if recorded and not recorded.startswith(LAKE_TABLE):
+        media_type = self._lifecycle.fetch_recorded_media_type(self._name, partition)
+        if media_type and not media_type.startswith(LAKE_TABLE_MEDIA_TYPE):
             return None
         from comity.steps.lakes.writing import translate_lake_errors
 
         with (
-            translate_store_errors(ReadRefused, f"Cannot verify {self._name}", self._course.answer),
+            translate_store_errors(ReadRefused, f"Cannot verify {self._name}", self._lifecycle.response),
             translate_lake_errors(),
         ):
             if (lake := open_lake_snapshot(self._manager, self._context, partition)) is None:
                 return None
-            self._hashed[partition] = lake
+            self._hashed_tables[partition] = lake
             return lake.measure_content()
 
     def load(self) -> object:
         """The value that the IO manager loads. Raises: ReadRefused: the table has changed since it was verified."""
         value = self._manager.load_input(self._context)
-        if self._hashed and is_database_manager(self._manager):
+        if self._hashed_tables and is_database_manager(self._manager):
             from comity.steps.tables.arrow import is_batch_reader, is_lazy_frame
 
             # As with other databases, the step gets the rows that were verified.
             if is_lazy_frame(value) or is_batch_reader(value):
                 value = value.collect().lazy() if is_lazy_frame(value) else value.read_all().to_reader()
-        for partition, lake in self._hashed.items():
+        for partition, lake in self._hashed_tables.items():
             if not lake.has_same_content(open_lake_snapshot(self._manager, self._context, partition)):
                 text = (
                     f"Comity detected a change to {lake.name} while loading {self._name}. Run the step again."
                 )
-                raise ReadRefused(text, [CodedReason("content_changed", message=text)], self._course.answer)
+                raise ReadRefused(
+                    text, [CodedReason("content_changed", message=text)], self._lifecycle.response
+                )
         return value
 
 
@@ -119,7 +121,7 @@ class LakePartition:
 
     lake: LakeSnapshot
     content: MeasuredVersion
-    kept: Callable[[], tuple[MeasuredVersion, object]]
+    measure_legacy: Callable[[], tuple[MeasuredVersion, object]]
 
     @staticmethod
     def from_io_manager(manager: object, context: dg.InputContext) -> LakePartition | None:
@@ -136,20 +138,20 @@ class LakePartition:
 
     def measure_for_legacy_record(self, media_type: str) -> MeasuredVersion | None:
         """The content for a record with another kind of digest; None for any other record."""
-        if not media_type or media_type.startswith(LAKE_TABLE):
+        if not media_type or media_type.startswith(LAKE_TABLE_MEDIA_TYPE):
             return None
         try:
-            return self.kept()[0]
+            return self.measure_legacy()[0]
         except Exception:  # noqa: BLE001  # an IO manager may need the annotation of a reader
             return measure_loaded_value(self.lake.read_table())[0]
 
-    def check_for_adoption(self, course: StepLifecycle, asset: str, partition: str) -> MeasuredVersion:
+    def check_for_adoption(self, lifecycle: StepLifecycle, asset: str, partition: str) -> MeasuredVersion:
         """The content for the record. Raises: UnwritableError: the rows do not show that they meet the permit."""
         from comity.steps.lakes.writing import LakeOutput
 
         under_permit = OutputUnderPermit(
-            course.answer, course.require_permitted_output(asset, partition), (), None
+            lifecycle.response, lifecycle.require_permitted_output(asset, partition), (), None
         )
-        return LakeOutput(course, under_permit, lambda: self.lake).verify_existing_table(
+        return LakeOutput(lifecycle, under_permit, lambda: self.lake).verify_existing_table(
             self.lake, self.content
         )

@@ -38,12 +38,14 @@ class DbtModelOutput(InPlaceOutputWriter):
     """A model that dbt's process has held to its permit, checked and hashed. The value is its report."""
 
     def measure_stored_partitions(self) -> Mapping[str, MeasuredVersion]:
-        built = cast("ModelResult", self.value)
+        build_result = cast("ModelResult", self.value)
         self.restricted = build_withheld_report(
-            built.columns_withheld, built.rows_withheld, self.permitted[0]
+            build_result.columns_withheld, build_result.rows_withheld, self.permitted[0]
         )
         return {
-            slot.partition: mark_older_rows(get_model_content(built, slot.partition), kept=built.keeps_rows)
+            slot.partition: mark_older_rows(
+                get_model_content(build_result, slot.partition), has_older_rows=build_result.keeps_rows
+            )
             for slot in self.slots
         }
 
@@ -54,7 +56,7 @@ class ManagedOutput(SavedOutput):
     Before `check`, set `storing` to the context in which Dagster has stored the output.
     """
 
-    storing: dg.OutputContext
+    output_context: dg.OutputContext
 
     def __init__(
         self,
@@ -71,23 +73,23 @@ class ManagedOutput(SavedOutput):
     def apply_permit(self) -> None:
         """Restrict the value to its permit, and find its subjects, if an IO manager is to get it."""
         step, context, key = self._step, self._context, self._key
-        self.held = cast("OutputUnderPermit", step.get_output_permit(context, key))
+        self.under_permit = cast("OutputUnderPermit", step.get_output_permit(context, key))
         if self._manager is None:
             return
         lakes, table = list(step.lakes.get(key, {}).values()), step.tables.get_table(context, key)
-        value, handed_over = restrict_value_for_store(
-            context, self._manager, self._output, self.permitted, self.held, lakes
+        value, summary = restrict_value_for_store(
+            context, self._manager, self._output, self.permitted, self.under_permit, lakes
         )
         if lakes:
             mode = get_lake_write_mode(
                 self._manager, build_output_context(context, self._output.output_name, self._output.metadata)
             )
             self.appends = mode.keeps_rows and not mode.merge_on
-        self.given = replace(
-            handed_over, hashes=table is None or table.digest or not self.held.permitted.unbound
+        self.value_summary = replace(
+            summary, hashes=table is None or table.digest or not self.under_permit.permitted.unbound
         )
         self.value, self.subjects = collect_output_subjects(
-            context, key, value, keeps_class=handed_over.restricted is not None
+            context, key, value, preserve_type=summary.restricted is not None
         )
         if any(version.output.is_shared for version in self.versions):
             from comity.dagster_bridge.gate.shared_tables import split_for_sharing
@@ -97,63 +99,68 @@ class ManagedOutput(SavedOutput):
             )
             self.upload_shared_files(tables.get)
 
-    def measure_partition(self, held: OutputUnderPermit) -> MeasuredVersion:
+    def measure_partition(self, under_permit: OutputUnderPermit) -> MeasuredVersion:
         """The content of a stored partition; outside lakes, `UNBOUND` (no digest) if it cannot be read back or hashed.
 
         Raises `UnwritableError` if the data exceed the permit, or if Comity has to see them and cannot.
         """
-        if self.given is not None:
+        if self.value_summary is not None:
             lakes = self._step.lakes.get(self._key)
             if lakes:
-                return lakes[held.permitted.partition].verify_after_write(self.given)
+                return lakes[under_permit.permitted.partition].verify_after_write(self.value_summary)
         try:
-            return self._check_and_measure(held)
+            return self._check_and_measure(under_permit)
         except UnwritableError:
             raise
         except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
-            why = (
+            reason = (
                 exc
                 if isinstance(exc, UnhashableError)
                 else f"reading it back failed: {type(exc).__name__}: {exc}"
             )
             text = "Comity: %s was stored, but its record has no content hash: %s"
-            self.storing.log.warning(text, get_step_asset_id(self._context, self._key), why)
+            self.output_context.log.warning(text, get_step_asset_id(self._context, self._key), reason)
             return UNBOUND
 
     def _check_and_measure(self, under_permit: OutputUnderPermit) -> MeasuredVersion:
         """The content as the IO manager keeps it, or else in the declared place. Both have to keep to the permit."""
-        place, handed_over, kind = under_permit.place, self.given, type(self.value)
-        if handed_over is None:
+        location, summary, value_type = under_permit.location, self.value_summary, type(self.value)
+        if summary is None:
             # No IO manager got a value, so only the declared place can show the data.
-            if place is None:
+            if location is None:
                 return UNBOUND
             if not under_permit.permitted.columns:
-                return measure_declared_location(place, under_permit.permitted.partition)[0]
+                return measure_declared_location(location, under_permit.permitted.partition)[0]
             from comity.steps.project_stores.stored_table import verify_declared_location
 
             return verify_declared_location(
-                place, under_permit, ValueSummary(), must_see=under_permit.requires_inspection
+                location, under_permit, ValueSummary(), requires_inspection=under_permit.requires_inspection
             )
-        if place is not None and under_permit.requires_inspection:
+        if location is not None and under_permit.requires_inspection:
             from comity.steps.project_stores.stored_table import check_declared_location_if_written
 
             check_declared_location_if_written(
-                under_permit, handed_over, must_see=under_permit.needs_declared_location(kind)
+                under_permit, summary, requires_inspection=under_permit.needs_declared_location(value_type)
             )
-        content = measure_stored_partition(self._manager, self.storing, self.value, under_permit, handed_over)
+        content = measure_stored_partition(
+            self._manager, self.output_context, self.value, under_permit, summary
+        )
         if content is UNBOUND:
             raise UnhashableError(
-                f"cannot hash the output, because {add_indefinite_article(kind.__name__)} is only a reference to data,"
+                "cannot hash the output,"
+                f" because {add_indefinite_article(value_type.__name__)} is only a reference to data,"
                 " or has no stable representation"
             )
         return content
 
     def may_have_older_rows(self) -> bool:
         """Whether the store may keep rows of earlier runs beside the new rows. False for a step without inputs."""
-        if not self._step.form.inputs:
+        if not self._step.request.inputs:
             return False
-        if self.given is None or (self.held.place is not None and not self.given.is_counted):
+        if self.value_summary is None or (
+            self.under_permit.location is not None and not self.value_summary.is_counted
+        ):
             # Nobody knows whether a function that writes by itself replaces its table.
             return True
-        has_rows = self.given.names is not None or isinstance(self.value, list | dict)
+        has_rows = self.value_summary.names is not None or isinstance(self.value, list | dict)
         return has_rows and not is_overwriting_manager(self._manager)

@@ -36,8 +36,8 @@ NOT_COPIED: Final = "comity/not_copied"
 
 def log_withheld_data(log: dg.DagsterLogManager, name: str, written: Sequence[NewVersion]) -> None:
     """Name the columns and count the rows that are not written, in the log of the run."""
-    for level, sentence in iter_withheld_log_messages(name, written):
-        log.log(level, "Comity: %s", sentence)
+    for level, message in iter_withheld_log_messages(name, written):
+        log.log(level, "Comity: %s", message)
 
 
 def build_materialization_metadata(step: GovernedStep, written: Sequence[NewVersion]) -> dict[str, Any]:
@@ -80,13 +80,13 @@ def report_partner_copies(
 
     metadata: Metadata = {}
     copies = [version.copied for version in written if version.copied is not None]
-    wildcard = next((copied.given for copied in copies if copied.given is not None), None)
+    wildcard = next((copied.wildcard for copied in copies if copied.wildcard is not None), None)
     if wildcard is not None:
         context.log.warning("Comity: %s", wildcard.format_warning())
         metadata[WILDCARD] = dg.MetadataValue.text(wildcard.pattern)
         metadata[DATA_CLASSES] = dg.MetadataValue.json(list(wildcard.data_classes))
-    form = RefusalRequest(context.run_id, context.step_context.step.key, [name], "")
-    message, causes = report_refused_copies(step.client, form, copies)
+    request = RefusalRequest(context.run_id, context.step_context.step.key, [name], "")
+    message, causes = report_refused_copies(step.client, request, copies)
     if causes:
         context.log.warning("Comity: %s", message)
         metadata[NOT_COPIED] = dg.MetadataValue.json(serialize_reasons(causes))
@@ -100,8 +100,8 @@ def find_withheld_columns(
     key = next((key for key in iter_op_input_keys(context) if get_step_asset_id(context, key) == asset), None)
     if key is None:
         return []
-    wanted = dg.AssetRecordsFilter(key, asset_partitions=[partition] if partition else None)
-    for record in context.instance.fetch_materializations(wanted, limit=1).records:
+    records_filter = dg.AssetRecordsFilter(key, asset_partitions=[partition] if partition else None)
+    for record in context.instance.fetch_materializations(records_filter, limit=1).records:
         event = record.asset_materialization
         metadata: dict[str, Any] = (
             {name: value.value for name, value in event.metadata.items()} if event else {}

@@ -111,12 +111,12 @@ def describe_output_writer(context: StepExecutionContext, output_name: str) -> s
     return f"its IO manager ({type(manager).__name__})"
 
 
-def require_sealed_between_ops(context: StepExecutionContext, answer: StepResponse) -> None:
+def require_sealed_between_ops(context: StepExecutionContext, response: StepResponse) -> None:
     """Raise `WriteRefused` if a step has sealed data, and would store a value for another op in clear.
 
     Only Comity's IO managers and Dagster's IO manager for memory may get such a value.
     """
-    if not answer.sealed and not answer.sealed_inputs:
+    if not response.sealed and not response.sealed_inputs:
         return
     for output in context.step.step_outputs:
         if output.properties.asset_key or output.properties.asset_check_key:
@@ -128,15 +128,15 @@ def require_sealed_between_ops(context: StepExecutionContext, answer: StepRespon
                 f" store output {output.name} unencrypted. Use GovernedFilesIOManager or dg.mem_io_manager"
                 " for that output."
             )
-            raise WriteRefused(text, [CodedReason("store_not_sealing", message=text)], answer)
+            raise WriteRefused(text, [CodedReason("store_not_sealing", message=text)], response)
 
 
 def measure_with_manager(
-    manager: Any, context: dg.InputContext, hashes: Callable[[], object] = lambda: True
+    manager: Any, context: dg.InputContext, should_hash: Callable[[], object] = lambda: True
 ) -> tuple[MeasuredVersion, object]:
     """The content of one partition as an IO manager keeps it, and its value, or `UNREAD`.
 
-    Values in files are hashed as bytes, so nothing is parsed before it is verified. `hashes` is as in `loaded_content`.
+    Values in files are hashed as bytes, so nothing is parsed before it is verified. `hashes` is as in `measure_loaded_value`.
 
     Raises:
         Exception: whatever the IO manager raises if it cannot load the value.
@@ -151,7 +151,7 @@ def measure_with_manager(
         except OSError:
             # Some managers of object stores have credentials that their paths do not have.
             pass
-    return measure_loaded_value(manager.load_input(context), hashes)
+    return measure_loaded_value(manager.load_input(context), should_hash)
 
 
 def find_declared_location(
@@ -161,17 +161,19 @@ def find_declared_location(
 
     Raises `ConfigError` if the metadata name neither a table, nor a path, nor a function.
     """
-    place = metadata.get(DATA)
-    if place is None:
-        return next((where for pattern, where in by_pattern.items() if fnmatchcase(name, pattern)), None)
-    if isinstance(place, (dg.TextMetadataValue, dg.PathMetadataValue)):
-        place = place.value
-    if not isinstance(place, (str, Path, Table)) and not callable(place):
+    location = metadata.get(DATA)
+    if location is None:
+        return next(
+            (candidate for pattern, candidate in by_pattern.items() if fnmatchcase(name, pattern)), None
+        )
+    if isinstance(location, (dg.TextMetadataValue, dg.PathMetadataValue)):
+        location = location.value
+    if not isinstance(location, (str, Path, Table)) and not callable(location):
         raise ConfigError(
             f"Invalid {DATA} metadata on {name}: expected a comity.Table, a path, or a function, got"
-            f" {place!r:.80}."
+            f" {location!r:.80}."
         )
-    return place
+    return location
 
 
 def find_declared_table(
@@ -179,6 +181,6 @@ def find_declared_table(
 ) -> Table | None:
     """The table that is declared for an asset; None if it has another place, or a wrong one, which its step reports."""
     with contextlib.suppress(ConfigError):
-        place = find_declared_location(name, metadata, by_pattern)
-        return place if isinstance(place, Table) else None
+        location = find_declared_location(name, metadata, by_pattern)
+        return location if isinstance(location, Table) else None
     return None

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY, SHARED
+from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY, SHARED_KEY
 from comity.dagster_bridge.introspection.internals import install_asset_filter, iter_executable_assets
 from comity.dagster_bridge.introspection.partner_mappings import PARTITIONING
 
@@ -37,12 +37,12 @@ def complete_partner_assets(definitions: dg.Definitions) -> list[Any] | None:
         for asset in assets
         if isinstance(asset, dg.AssetSpec) and asset.key in listed and not _is_listed_partner_asset(asset)
     }
-    stand_ins = [_build_placeholder(key) for key in sorted(set(find_undefined_inputs(definitions)))]
-    if not merged and not stand_ins:
+    placeholders = [_build_placeholder(key) for key in sorted(set(find_undefined_inputs(definitions)))]
+    if not merged and not placeholders:
         return None
     install_asset_filter(_drop_redundant_placeholders)
     others = (asset for asset in assets if not (isinstance(asset, dg.AssetSpec) and asset.key in merged))
-    return [*others, *merged.values(), *stand_ins]
+    return [*others, *merged.values(), *placeholders]
 
 
 def find_undefined_inputs(definitions: dg.Definitions) -> Iterator[dg.AssetKey]:
@@ -101,5 +101,5 @@ def _merge_specs(declared: dg.AssetSpec, listed: dg.AssetSpec) -> dg.AssetSpec:
 
 def _build_placeholder(key: dg.AssetKey) -> dg.AssetSpec:
     # `SHARED` sends a read to the writer's node, which reports the actual reason, instead of to a local store.
-    metadata = {ASSET_KEY: "/".join(key.path), SHARED: True, UNAVAILABLE: _NOT_LISTED}
+    metadata = {ASSET_KEY: "/".join(key.path), SHARED_KEY: True, UNAVAILABLE: _NOT_LISTED}
     return dg.AssetSpec(key, group_name="partners", metadata=metadata)

@@ -22,18 +22,18 @@ from comity.dagster_bridge.introspection.internals import (
     is_run_scoped_manager,
 )
 from comity.dagster_bridge.introspection.project_io_managers import get_base_path
-from comity.dagster_bridge.introspection.return_types import SCOPES, parse_function
+from comity.dagster_bridge.introspection.return_types import SCOPE_NODE_TYPES, parse_function
 from comity.dagster_bridge.introspection.step_facts import get_step_asset_id
 from comity.node.client import CodedReason
-from comity.node.client.local_node import REALM, LocalNode, is_listening
+from comity.node.client.local_node import LOCAL_ENVIRONMENT, LocalNode, is_listening
 from comity.steps.lifecycle.errors import StepRefused
 
-_RESULT: Final = "MaterializeResult"
-_REPORTS: Final = frozenset(
-    {_RESULT, "AssetCheckResult", "AssetObservation", "ExpectationResult", "ObserveResult"}
+_MATERIALIZE_RESULT: Final = "MaterializeResult"
+_REPORT_TYPES: Final = frozenset(
+    {_MATERIALIZE_RESULT, "AssetCheckResult", "AssetObservation", "ExpectationResult", "ObserveResult"}
 )
 """Results by which a function reports something. Only the first of them can have a value."""
-_NO_TABLES: Final = frozenset({bool, bytes, float, int, list, set, str})
+_NON_TABULAR_TYPES: Final = frozenset({bool, bytes, float, int, list, set, str})
 """Return types that are never tables. With any other type, Comity's IO managers decide when they see the value."""
 
 
@@ -41,9 +41,9 @@ def iter_unisolated_outputs(context: StepExecutionContext) -> Iterator[tuple[str
     """Yield the results of a step that are not kept apart: the result and its writer, in words.
 
     They are: data that a function stores by itself, assets of a project's IO manager, values between ops outside files
-    and memory, and assets of Comity's IO managers that are annotated as a type in `_NO_TABLES`.
+    and memory, and assets of Comity's IO managers that are annotated as a type in `_NON_TABULAR_TYPES`.
     """
-    by_itself = _writes_data_directly(get_op_function(context.op_def))
+    writes_directly = _writes_data_directly(get_op_function(context.op_def))
     for output in context.step.step_outputs:
         if output.properties.asset_check_key is not None:
             continue
@@ -51,16 +51,16 @@ def iter_unisolated_outputs(context: StepExecutionContext) -> Iterator[tuple[str
         name = (
             get_step_asset_id(context, key) if key is not None else f"the output of step {context.step.key}"
         )
-        if manager is None or by_itself:
+        if manager is None or writes_directly:
             yield name, "its function (which returns no value)"
         elif not isinstance(manager, VerifyingIOManager):
             if key is not None or not is_run_scoped_manager(manager):
                 yield name, describe_output_writer(context, output.name)
         elif key is not None:
-            kind: Any = context.op_def.output_def_named(output.name).dagster_type.typing_type
-            if (get_origin(kind) or kind) in _NO_TABLES:
-                beside = type(manager.beside(context.instance)).__name__
-                yield name, f"the IO manager for non-tabular values ({beside})"
+            value_type: Any = context.op_def.output_def_named(output.name).dagster_type.typing_type
+            if (get_origin(value_type) or value_type) in _NON_TABULAR_TYPES:
+                fallback_name = type(manager.beside(context.instance)).__name__
+                yield name, f"the IO manager for non-tabular values ({fallback_name})"
 
 
 def _writes_data_directly(function: object) -> bool:
@@ -72,14 +72,16 @@ def _writes_data_directly(function: object) -> bool:
     pending: list[ast.AST] = list(definition.body)
     while pending:
         node = pending.pop()
-        if isinstance(node, SCOPES):
+        if isinstance(node, SCOPE_NODE_TYPES):
             continue
-        if isinstance(node, ast.YieldFrom) or (_get_callee_name(node) == _RESULT and _may_pass_value(node)):
+        if isinstance(node, ast.YieldFrom) or (
+            _get_callee_name(node) == _MATERIALIZE_RESULT and _may_pass_value(node)
+        ):
             return False
         if isinstance(node, (ast.Return, ast.Yield)):
             results.append(node.value)
         pending.extend(ast.iter_child_nodes(node))
-    is_annotated_as_report = _get_unqualified_name(definition.returns) == _RESULT
+    is_annotated_as_report = _get_unqualified_name(definition.returns) == _MATERIALIZE_RESULT
     return is_annotated_as_report or all(map(_is_none_or_report, results))
 
 
@@ -88,7 +90,7 @@ def _is_none_or_report(result: ast.expr | None) -> bool:
         return True
     if isinstance(result, ast.Constant):
         return result.value is None
-    return _get_callee_name(result) in _REPORTS
+    return _get_callee_name(result) in _REPORT_TYPES
 
 
 def _get_callee_name(node: ast.AST) -> str:
@@ -125,7 +127,7 @@ def check_step_on_local_node(context: StepExecutionContext, node: LocalNode, wri
             f"Step {context.step.key} is running on a development machine, but {writer} could overwrite"
             " production data. Configure separate storage for previews, and confirm this with govern(defs,"
             " preview_writes='allow').",
-            [CodedReason("preview_not_apart", {"realm": REALM})],
+            [CodedReason("preview_not_apart", {"realm": LOCAL_ENVIRONMENT})],
         )
 
 
@@ -141,13 +143,13 @@ def _describe_unsafe_writer(context: StepExecutionContext, node: LocalNode) -> s
     if only_checks or only_observes:
         return ""
     # `dg.materialize` takes other IO managers than the definitions have. Its default keeps values in the instance.
-    folders_apart = {"", str(node.data_dir), context.instance.storage_directory()}
+    isolated_folders = {"", str(node.data_dir), context.instance.storage_directory()}
     for output in outputs:
         manager = get_output_manager(context, output.name)
-        is_apart = output.properties.asset_key is None or get_base_path(manager) in folders_apart
-        if manager is not None and not (is_run_scoped_manager(manager) and is_apart):
+        is_isolated = output.properties.asset_key is None or get_base_path(manager) in isolated_folders
+        if manager is not None and not (is_run_scoped_manager(manager) and is_isolated):
             return f"its IO manager ({type(manager).__name__})"
-    by_itself = _writes_data_directly(get_op_function(context.op_def))
-    if by_itself or any(get_output_manager(context, output.name) is None for output in outputs):
+    writes_directly = _writes_data_directly(get_op_function(context.op_def))
+    if writes_directly or any(get_output_manager(context, output.name) is None for output in outputs):
         return "its function"
     return ""

@@ -33,7 +33,7 @@ from comity.dagster_bridge.gate.output_stores import (
     get_output_manager,
     measure_with_manager,
 )
-from comity.dagster_bridge.gate.result_inspector import RESERVED
+from comity.dagster_bridge.gate.result_inspector import RESERVED_PREFIX
 from comity.dagster_bridge.gate.subject_columns import require_no_subject_column, warn_subjects_not_indexed
 from comity.dagster_bridge.gate.withheld_metadata import strip_output_metadata
 from comity.dagster_bridge.introspection.asset_facts import is_partner_asset
@@ -76,12 +76,12 @@ _NOT_BOUND: Final[Metadata] = {CONTENT: dg.MetadataValue.text(NOT_BOUND)}
 
 
 class ProjectStores:
-    """Governs what steps load from the project's stores, and what they keep there. Implements `Stores`."""
+    """Governs what steps load from the project's stores, and what they keep there. Implements `StorageHooks`."""
 
     def __init__(self) -> None:
-        self._opened: dict[tuple[str, str], ExitStack] = {}
+        self._open_databases: dict[tuple[str, str], ExitStack] = {}
         """The databases that stay open while an output is stored, by run and step."""
-        self._being_stored: dict[tuple[str, str], ManagedOutput] = {}
+        self._pending_outputs: dict[tuple[str, str], ManagedOutput] = {}
         """The values that an IO manager has got and not yet stored, by run and step."""
 
     def on_output_finished(self, context: StepExecutionContext) -> None:
@@ -89,18 +89,18 @@ class ProjectStores:
 
         If an IO manager has failed to store a restricted table, warn that the withheld columns may be the reason.
         """
-        self._opened.pop((context.run_id, context.step.key), ExitStack()).close()
-        output = self._being_stored.pop((context.run_id, context.step.key), None)
-        if output is None or output.given is None:
+        self._open_databases.pop((context.run_id, context.step.key), ExitStack()).close()
+        output = self._pending_outputs.pop((context.run_id, context.step.key), None)
+        if output is None or output.value_summary is None:
             return
-        restricted = output.given.restricted
+        restricted = output.value_summary.restricted
         if restricted and restricted.columns_withheld:
             context.log.warning(
                 "Comity: The IO manager for %s received the table without the columns %s (%s). If the"
                 " destination table requires these columns, change its schema.",
-                output.held.permitted.asset,
+                output.under_permit.permitted.asset,
                 ", ".join(restricted.columns_withheld),
-                output.held.describe_withholding_reasons(),
+                output.under_permit.describe_withholding_reasons(),
             )
 
     @raise_as_dagster_failures()
@@ -118,14 +118,14 @@ class ProjectStores:
         if is_partner_asset(get_asset_metadata(context.step_context, key)):
             from comity.dagster_bridge.gate.shared_tables import load_partner_asset
 
-            located = partial(self._load_verified, step, manager, context, key)
-            value = load_partner_asset(step, manager, context, key, located)
+            load_from_location = partial(self._load_verified, step, manager, context, key)
+            value = load_partner_asset(step, manager, context, key, load_from_location)
         else:
             value = self._load_verified(step, manager, context, key)
         if step is None:
             return value
         if dict(step.get_op_outputs(context.step_context)):
-            with translate_store_errors(ReadRefused, f"Cannot read {name}", step.answer):
+            with translate_store_errors(ReadRefused, f"Cannot read {name}", step.response):
                 step.track_loaded_input(name, value, context.name)
         return value
 
@@ -134,9 +134,9 @@ class ProjectStores:
     ) -> object:
         """Load an input, and compare each partition with its record if the step has to verify it.
 
-        - A table in an engine is hashed there. `verify_for` says whether the input is such a table, and raises on a
+        - A table in an engine is hashed there. `verify_before_load` says whether the input is such a table, and raises on a
           mismatch. If neither the IO manager nor a declaration locates the table, it is loaded unverified.
-        - Comity's IO managers (`BindsContent`) verify their own tables in `load_input`. They keep other values in the
+        - Comity's IO managers (`VerifyingIOManager`) verify their own tables in `load_input`. They keep other values in the
           files of a second manager, `beside`. These files are verified here, even if `unbound.reads` is "allow".
         - Any other input is hashed as its IO manager keeps it: as a lake table, a file or the loaded value.
 
@@ -146,14 +146,18 @@ class ProjectStores:
             return manager.load_input(context)
         name = get_step_asset_id(context.step_context, key)
         verifies = step.unbound.reads != "allow" and step.should_verify_input(name)
-        in_engine = EngineInput(step, step.tables, context.step_context, key)
-        if verifies and in_engine.is_likely_engine_table() and in_engine.verify_before_load(manager, context):
-            return in_engine.load(manager, context)
+        engine_input = EngineInput(step, step.tables, context.step_context, key)
+        if (
+            verifies
+            and engine_input.is_likely_engine_table()
+            and engine_input.verify_before_load(manager, context)
+        ):
+            return engine_input.load(manager, context)
         if isinstance(manager, VerifyingIOManager):
-            beside = manager.beside(context.step_context.instance)
-            if not all(path.exists() for path in (get_partition_paths(beside, context) or {}).values()):
+            fallback = manager.beside(context.step_context.instance)
+            if not all(path.exists() for path in (get_partition_paths(fallback, context) or {}).values()):
                 return manager.load_input(context)
-            manager, verifies = beside, step.should_verify_input(name)
+            manager, verifies = fallback, step.should_verify_input(name)
         if not verifies:
             return manager.load_input(context)
 
@@ -161,28 +165,28 @@ class ProjectStores:
         lake = LakeInput(step, name, manager, context)
 
         def measure_partition(partition: str) -> tuple[MeasuredVersion, object]:
-            lake_content, loading = (
+            lake_content, partition_context = (
                 lake.measure_partition(partition),
                 narrow_context_to_partition(context, partition),
             )
-            with translate_store_errors(ReadRefused, f"Cannot verify {name}", step.answer):
+            with translate_store_errors(ReadRefused, f"Cannot verify {name}", step.response):
                 has_digest = partial(step.fetch_recorded_media_type, name, partition)
                 measured, value = (
                     (lake_content, UNREAD)
                     if lake_content
-                    else measure_with_manager(manager, loading, has_digest)
+                    else measure_with_manager(manager, partition_context, has_digest)
                 )
             media_types.add(measured.media_type)
             if partition and measured.bound_by == "table" and not measured.rows:
                 empty_partitions.add(partition)
             return measured, value
 
-        kept_input = ProjectStoreInput(name, measure_partition)
+        stored_input = ProjectStoreInput(name, measure_partition)
         is_in_files = get_partition_paths(manager, context) is not None
         values: list[object] = []
         for partition in list_context_partitions(context):
             try:
-                values.append(step.read_input(kept_input, partition).content)
+                values.append(step.read_input(stored_input, partition).content)
             except FileNotFoundError:
                 # The IO manager says what it does about a missing file: some inputs may lack partitions.
                 if not is_in_files:
@@ -192,11 +196,11 @@ class ProjectStores:
                 may_have_engine_digest = exc.codes == ["content_changed"] and not any(
                     map(is_engine_table, media_types)
                 )
-                if may_have_engine_digest and in_engine.verify_before_load(manager, context):
-                    return in_engine.load(manager, context)
+                if may_have_engine_digest and engine_input.verify_before_load(manager, context):
+                    return engine_input.load(manager, context)
                 # A database has no rows of a partition that was never made.
-                was_never_made = partition in empty_partitions and exc.codes == ["lineage_missing"]
-                if not was_never_made:
+                was_never_materialized = partition in empty_partitions and exc.codes == ["lineage_missing"]
+                if not was_never_materialized:
                     raise
         if len(values) == 1 and values[0] is not UNREAD and not context.definition_metadata:
             return values[0]
@@ -212,11 +216,11 @@ class ProjectStores:
             return output
         if not step.withholds_data and not step.has_sealed_data:
             return output
-        bare, removed = strip_output_metadata(output)
+        stripped, removed = strip_output_metadata(output)
         step.metadata_withheld += removed + sum(
-            not key.startswith(RESERVED) for key in drop_asset_metadata(context)
+            not key.startswith(RESERVED_PREFIX) for key in drop_asset_metadata(context)
         )
-        return bare
+        return stripped
 
     def should_bypass_io_manager(self, context: StepExecutionContext, output: dg.Output[Any]) -> bool:
         """Whether an output is a query, whose table `stored` writes."""
@@ -246,11 +250,11 @@ class ProjectStores:
             step.get_output_permit(context, key),
         )
         if step.dbt is None and under_permit is not None:
-            kind: type[object] = NoneType if manager is None else output.value.__class__
+            value_type: type[object] = NoneType if manager is None else output.value.__class__
             if not isinstance(manager, VerifyingIOManager):
-                _require_enforceable_type(under_permit, kind, output.value)
+                _require_enforceable_type(under_permit, value_type, output.value)
         if manager is None:
-            require_no_subject_column(context, key, step.answer)
+            require_no_subject_column(context, key, step.response)
             if step.dbt is None:
                 step.require_storable(context, output.output_name, key, has_value=False)
             return output
@@ -268,21 +272,21 @@ class ProjectStores:
         try:
             step.require_code_unchanged()
             step.checks.require_no_blocking_failure(name)
-            self._opened[run_and_step] = open_duckdb_connection(manager, context, output)
+            self._open_databases[run_and_step] = open_duckdb_connection(manager, context, output)
             managed.prepare_result()
         except UnwritableError as exc:
             text = f"{name} was not written: {exc}"
             if exc.cause.code == NOT_ENFORCEABLE:
                 raise build_post_execution_refusal(under_permit, text, output.value, exc.cause) from exc
             raise WriteRefused(
-                f"{as_sentence(text)} The previous version is unchanged.", [exc.cause], step.answer
+                f"{as_sentence(text)} The previous version is unchanged.", [exc.cause], step.response
             ) from exc
         except EngineFailedError as exc:
             raise build_store_error(
                 WriteRefused, f"{name} was not written, and the previous version is unchanged", exc
             ) from exc
         enable_transactional_writes(manager)
-        self._being_stored[run_and_step] = managed
+        self._pending_outputs[run_and_step] = managed
         return replace_output_value(output, managed.value)
 
     def get_error_redactor(
@@ -292,9 +296,9 @@ class ProjectStores:
 
         Spark computes a frame only while its IO manager writes it.
         """
-        managed = self._being_stored.get((context.run_id, context.step.key))
-        handed_over = managed.given if managed is not None else None
-        if handed_over is None or handed_over.restricted is None or not is_spark_batch_frame(output.value):
+        managed = self._pending_outputs.get((context.run_id, context.step.key))
+        summary = managed.value_summary if managed is not None else None
+        if summary is None or summary.restricted is None or not is_spark_batch_frame(output.value):
             return None
         from comity.steps.project_stores.spark_frames import redact_spark_errors
 
@@ -313,10 +317,12 @@ class ProjectStores:
             if self.should_bypass_io_manager(step_context, output):
                 with wrap_as_io_manager_errors(step_context, output.output_name), raise_as_dagster_failures():
                     tables = cast("Gate", gate).get_engine_tables(step_context)
-                    observed = cast("Gate", gate).get_audit_mode_step(step_context)
+                    audit_step = cast("Gate", gate).get_audit_mode_step(step_context)
                     name = get_step_asset_id(step_context, context.asset_key)
                     with (
-                        observed.report_query_columns(name) if observed is not None else nullcontext() as note
+                        audit_step.report_query_columns(name)
+                        if audit_step is not None
+                        else nullcontext() as note
                     ):
                         tables.write_query_result(
                             step_context, context.asset_key, output.value, (), None, note
@@ -347,37 +353,37 @@ class ProjectStores:
             return
         name = get_step_asset_id(step_context, key)
         under_permit = cast("OutputUnderPermit", step.get_output_permit(step_context, key))
-        managed = self._being_stored.pop((step_context.run_id, step_context.step.key), None)
-        kept_output = managed or _prepare_directly_written_output(step, step_context, key, output)
-        if isinstance(kept_output, ManagedOutput):
-            kept_output.storing = context
+        managed = self._pending_outputs.pop((step_context.run_id, step_context.step.key), None)
+        stored_output = managed or _prepare_directly_written_output(step, step_context, key, output)
+        if isinstance(stored_output, ManagedOutput):
+            stored_output.output_context = context
         try:
-            kept_output.check()
+            stored_output.check()
         except UnwritableError as exc:
             text = f"{name} was stored but not recorded: {exc}"
-            if manager is None or under_permit.place is not None:
+            if manager is None or under_permit.location is not None:
                 raise build_post_execution_refusal(under_permit, text, cause=exc.cause) from exc
             text = (
                 as_sentence(text)
                 + f" {type(manager).__name__} has already written the data, and Comity did not remove it."
             )
-            raise WriteRefused(text, [exc.cause], step.answer) from exc
+            raise WriteRefused(text, [exc.cause], step.response) from exc
         if managed is not None:
             step.tables.check_table_of_returned_value(step_context, key, under_permit)
         # Other processes must not wait for the database while the node is asked.
         self.on_output_finished(step_context)
-        unbound = any(map(_lacks_content_hash, kept_output.versions))
+        unbound = any(map(_lacks_content_hash, stored_output.versions))
         if unbound:
-            step.require_unhashed_write_allowed(kept_output.permitted[0], step_context, output.output_name)
-        if unbound and not step.answer.records_unbound:
-            require_no_subject_column(step_context, key, step.answer)
+            step.require_unhashed_write_allowed(stored_output.permitted[0], step_context, output.output_name)
+        if unbound and not step.response.records_unbound:
+            require_no_subject_column(step_context, key, step.response)
             metadata = {
                 permitted.partition: step.build_decision_metadata(permitted) | _NOT_BOUND
-                for permitted in kept_output.permitted
+                for permitted in stored_output.permitted
             }
         else:
-            kept_output.record()
-            metadata = _report_versions(step, context, kept_output.versions)
+            stored_output.record()
+            metadata = _report_versions(step, context, stored_output.versions)
         add_partition_metadata(step_context, key, metadata)
 
 
@@ -386,24 +392,26 @@ def _prepare_directly_written_output(
 ) -> InPlaceOutputWriter:
     """Prepare the check of data that dbt or the function stored. Refuse a restricted model from another program."""
     name = get_step_asset_id(context, key)
-    kept_output = cast("InPlaceOutputWriter", ManagedOutput(step, context, key, None, output))
-    built = step.dbt.get_build_result(name) if step.dbt is not None else None
-    if built is not None:
-        log_model_warnings(context.log, name, built)
+    stored_output = cast("InPlaceOutputWriter", ManagedOutput(step, context, key, None, output))
+    build_result = step.dbt.get_build_result(name) if step.dbt is not None else None
+    if build_result is not None:
+        log_model_warnings(context.log, name, build_result)
         report_model_columns(step, name)
-        kept_output = DbtModelOutput(step, list_asset_partitions(context, key), built)
+        stored_output = DbtModelOutput(step, list_asset_partitions(context, key), build_result)
     elif step.dbt is not None:
         # Another program has built the model, such as dbt Cloud. Nothing has held it to its permit.
         under_permit = step.get_output_permit(context, key)
         if under_permit is not None:
             _require_enforceable_type(under_permit, NoneType)
         step.require_storable(context, output.output_name, key, has_value=False)
-    kept_output.prepare_result()
-    return kept_output
+    stored_output.prepare_result()
+    return stored_output
 
 
-def _require_enforceable_type(under_permit: OutputUnderPermit, kind: type, value: object = None) -> None:
-    if obstacle := under_permit.explain_unenforceable(kind):
+def _require_enforceable_type(
+    under_permit: OutputUnderPermit, value_type: type, value: object = None
+) -> None:
+    if obstacle := under_permit.explain_unenforceable(value_type):
         raise build_post_execution_refusal(under_permit, obstacle, value)
 
 
@@ -425,16 +433,16 @@ def _report_versions(
 
 def _check_declared_path(under_permit: OutputUnderPermit, value: object) -> None:
     """Refuse an output for Comity's IO manager if its declared path also holds a table that exceeds the permit."""
-    if under_permit.place is None or callable(under_permit.place) or isinstance(value, WrittenFile):
+    if under_permit.location is None or callable(under_permit.location) or isinstance(value, WrittenFile):
         return
-    path = resolve_declared_location(under_permit.place, under_permit.permitted.partition)
+    path = resolve_declared_location(under_permit.location, under_permit.permitted.partition)
     if Path(f"{path}.comity").exists():
         # The place is the IO manager's own file, which still has the version before.
         return
     from comity.steps.project_stores.stored_table import check_declared_location_if_written
 
     try:
-        check_declared_location_if_written(under_permit, ValueSummary(), must_see=False)
+        check_declared_location_if_written(under_permit, ValueSummary(), requires_inspection=False)
     except UnwritableError as exc:
         raise build_post_execution_refusal(
             under_permit, f"{under_permit.permitted.asset} was not written: {exc}", cause=exc.cause

@@ -20,13 +20,13 @@ from comity.node.client import CodedReason
 from comity.protocol.errors import ConfigError
 from comity.steps.lifecycle.errors import WriteRefused
 
-RESERVED: Final = "comity/"
+RESERVED_PREFIX: Final = "comity/"
 """Prefix of the metadata by which a materialization names its decision. Only the bridge may set them."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepResultInspector:
-    """Inspects the results of a step's function. Implements `ComputeWatch`.
+    """Inspects the results of a step's function. Implements `ResultInspector`.
 
     Attributes:
         step: None if no policy covers the step.
@@ -35,7 +35,7 @@ class StepResultInspector:
 
     context: StepExecutionContext
     step: GovernedStep | None
-    names: Callable[[frozenset[str]], bool | None]
+    is_any_governed: Callable[[frozenset[str]], bool | None]
 
     @raise_as_dagster_failures()
     def inspect_result(self, result: object) -> object:
@@ -66,8 +66,8 @@ class StepResultInspector:
         graph, key = self.context.job_def.asset_layer.asset_graph, evaluation.asset_key
         # An unreadable list rules nothing out.
         with contextlib.suppress(ConfigError):
-            _, concerned = collect_output_and_upstream_ids(graph, [key] if graph.has(key) else [], [key])
-            if self.names(concerned) is False:
+            _, related_assets = collect_output_and_upstream_ids(graph, [key] if graph.has(key) else [], [key])
+            if self.is_any_governed(related_assets) is False:
                 return
         log_unrecorded_check(self.context, evaluation)
 
@@ -78,12 +78,12 @@ class StepResultInspector:
         ):
             return
         metadata: Mapping[str, object] = untyped.metadata or {}
-        if claimed := sorted(key for key in metadata if key.startswith(RESERVED)):
+        if reserved_keys := sorted(key for key in metadata if key.startswith(RESERVED_PREFIX)):
             text = (
-                f"Step {self.context.step.key} sets the metadata key {claimed[0]}, but keys that start with"
-                f" {RESERVED} are reserved for Comity. Use a different key."
+                f"Step {self.context.step.key} sets the metadata key {reserved_keys[0]}, but keys that start with"
+                f" {RESERVED_PREFIX} are reserved for Comity. Use a different key."
             )
-            raise self._build_refusal(text, CodedReason("metadata_reserved", {"key": claimed[0]}))
+            raise self._build_refusal(text, CodedReason("metadata_reserved", {"key": reserved_keys[0]}))
 
     def _check_self_reported_materialization(self, key: dg.AssetKey) -> None:
         """Refuse a materialization that a function reports by itself under a permit, or of a governed asset.
@@ -105,7 +105,7 @@ class StepResultInspector:
         else:
             # An unreadable list rules nothing out.
             with contextlib.suppress(ConfigError):
-                if not self.names(frozenset({name})):
+                if not self.is_any_governed(frozenset({name})):
                     return
             text = (
                 f"Step {self.context.step.key} reports a materialization of {name}, which is not one of its"
@@ -114,4 +114,4 @@ class StepResultInspector:
         raise self._build_refusal(text, CodedReason("materialization_not_an_output", {"asset": name}))
 
     def _build_refusal(self, text: str, cause: CodedReason) -> WriteRefused:
-        return WriteRefused(text, [cause], self.step.answer if self.step is not None else None)
+        return WriteRefused(text, [cause], self.step.response if self.step is not None else None)

@@ -9,7 +9,7 @@ import dagster as dg
 
 from comity.dagster_bridge.gate.failures import InputMissing
 from comity.dagster_bridge.gate.governed_step import GovernedStep
-from comity.dagster_bridge.introspection.asset_facts import SHARED, read_column_declarations
+from comity.dagster_bridge.introspection.asset_facts import SHARED_KEY, read_column_declarations
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.dagster_bridge.introspection.project_io_managers import (
     is_default_manager,
@@ -24,7 +24,7 @@ from comity.steps.tables.formats import UnwritableError, as_sentence, is_spark_c
 
 COLUMNS: Final = "columns"
 """Metadata of an input, as Dagster's IO managers for databases have it: the columns that the step reads."""
-MISSING_ALLOWED: Final = "allow_missing_partitions"
+ALLOW_MISSING_PARTITIONS: Final = "allow_missing_partitions"
 """Metadata of an input, as Dagster's IO managers for files have it: partitions that do not exist yet are left out."""
 
 
@@ -47,7 +47,7 @@ def load_partner_asset(
         try:
             return from_location()
         except InputMissing:
-            if SHARED not in metadata:
+            if SHARED_KEY not in metadata:
                 raise
     return _load_shared_asset(step, manager, context, name)
 
@@ -57,7 +57,7 @@ def _has_location(manager: Any, context: dg.InputContext, name: str, metadata: M
         return True
     if hasattr(manager, "has_location_for"):
         return bool(manager.has_location_for(name))
-    if SHARED in metadata:
+    if SHARED_KEY in metadata:
         return False
     return not is_default_manager(manager, context.step_context.instance)
 
@@ -83,8 +83,8 @@ def _load_shared_asset(
             try:
                 yield partition, files.parse_version(step.read_input(shared, partition), partners=True)
             except FileMissingError as exc:
-                if not partition or not (context.definition_metadata or {}).get(MISSING_ALLOWED):
-                    hint = f" To skip missing partitions, set {MISSING_ALLOWED} in the input's metadata."
+                if not partition or not (context.definition_metadata or {}).get(ALLOW_MISSING_PARTITIONS):
+                    hint = f" To skip missing partitions, set {ALLOW_MISSING_PARTITIONS} in the input's metadata."
                     raise build_input_missing_error(
                         f"Cannot read {name}: {as_sentence(exc)}{hint if partition else ''}", name
                     ) from exc
@@ -93,7 +93,7 @@ def _load_shared_asset(
                     describe_asset_partition(name, partition),
                 )
 
-    with translate_store_errors(ReadRefused, f"Cannot read {name}", step.answer):
+    with translate_store_errors(ReadRefused, f"Cannot read {name}", step.response):
         return assemble_input_value(context, partitions, fetch_tables(), step) if partitions else None
 
 
@@ -108,23 +108,25 @@ def assemble_input_value(
     from comity.steps.tables.data_frames import AS_STORED, RequestedTableType, disable_disk_spill
 
     options = context.definition_metadata or {}
-    wanted = RequestedTableType.from_annotation(context.dagster_type.typing_type, options.get(COLUMNS))
+    requested_type = RequestedTableType.from_annotation(
+        context.dagster_type.typing_type, options.get(COLUMNS)
+    )
     if options.get(AS_STORED):
-        wanted = RequestedTableType(AS_STORED, by_partition=False, columns=None)
+        requested_type = RequestedTableType(AS_STORED, by_partition=False, columns=None)
 
     def prevent_spill_if_sealed(table: object) -> object:
         return disable_disk_spill(table) if step is not None and step.has_sealed_data else table
 
-    if len(partitions) > 1 and wanted.is_single_table:
+    if len(partitions) > 1 and requested_type.is_single_table:
         by_key = {**(others or {}), **dict(tables)}
         return prevent_spill_if_sealed(
-            wanted.combine_partitions([by_key[key] for key in partitions if key in by_key])
+            requested_type.combine_partitions([by_key[key] for key in partitions if key in by_key])
         )
     values = {
         **(others or {}),
-        **{key: prevent_spill_if_sealed(wanted.convert_table(table)) for key, table in tables},
+        **{key: prevent_spill_if_sealed(requested_type.convert_table(table)) for key, table in tables},
     }
-    if len(partitions) > 1 or (wanted.by_partition and context.has_asset_partitions):
+    if len(partitions) > 1 or (requested_type.by_partition and context.has_asset_partitions):
         return {key: values[key] for key in partitions if key in values}
     return values.get(partitions[0])
 
@@ -147,10 +149,13 @@ def split_for_sharing(
         return value, {}
     if len(partitions) == 1:
         return value, {partitions[0]: table}
-    belongs = {
-        partition: read_column_declarations(context, key, partition).belongs for partition in partitions
+    partition_filters = {
+        partition: read_column_declarations(context, key, partition).partition_filter
+        for partition in partitions
     }
     try:
-        return value, split_into_partitions(table, belongs) if all(belongs.values()) else {}
+        return value, split_into_partitions(table, partition_filters) if all(
+            partition_filters.values()
+        ) else {}
     except UnwritableError:
         return value, {}

@@ -78,15 +78,15 @@ def restrict_value_for_store(
     for lake in lakes:
         lake.validate_before_write(mode)
         lake.require_no_flagged_existing_rows(value)
-    value, handed_over = restrict_for_store(value, permitted, under_permit, lambda _: None, had_data=had_data)
+    value, summary = restrict_for_store(value, permitted, under_permit, lambda _: None, had_data=had_data)
     lakes[0].validate_partition_rows(value)
-    value = lakes[0].conform_to_table(value, handed_over.restricted)
-    if handed_over.is_counted:
-        return value, handed_over
+    value = lakes[0].conform_to_table(value, summary.restricted)
+    if summary.is_counted:
+        return value, summary
     from comity.steps.tables.table_inspection import attach_row_counter
 
     value, count = attach_row_counter(value)
-    return value, replace(handed_over, count=count)
+    return value, replace(summary, count=count)
 
 
 def measure_stored_partition(
@@ -94,7 +94,7 @@ def measure_stored_partition(
     context: dg.OutputContext,
     value: object,
     under_permit: OutputUnderPermit,
-    handed_over: ValueSummary,
+    summary: ValueSummary,
 ) -> MeasuredVersion:
     """The content of the partition that an IO manager has just stored, with the columns that the store has.
 
@@ -103,11 +103,11 @@ def measure_stored_partition(
         Exception: whatever the IO manager raises if it cannot load the value.
     """
     if not is_spark_batch_frame(value):
-        return _read_back_and_check(manager, context, value, under_permit, handed_over)
+        return _read_back_and_check(manager, context, value, under_permit, summary)
     from comity.steps.project_stores.spark_frames import mark_permit_applied, measure_columns_only
 
     try:
-        content = _read_back_and_check(manager, context, value, under_permit, handed_over)
+        content = _read_back_and_check(manager, context, value, under_permit, summary)
     except NotImplementedError:
         _warn_older_rows_unchecked(manager, context)
         content = UNBOUND
@@ -123,35 +123,36 @@ def _read_back_and_check(
     context: dg.OutputContext,
     value: object,
     under_permit: OutputUnderPermit,
-    handed_over: ValueSummary,
+    summary: ValueSummary,
 ) -> MeasuredVersion:
     """Hash a stored partition, and check the whole of it against the permit: a store may keep older rows.
 
     If older rows are possible and Comity sees no table, the content names no rows or columns. If a policy withholds
     data or lists the columns (`is_strict`), such an output is refused, unless the IO manager only writes.
-    Raises as `stored_content`.
+    Raises as `measure_stored_partition`.
     """
     partition = under_permit.permitted.partition
-    loading, paths = build_readback_context(context, value, partition), get_partition_paths(manager, context)
+    input_context, paths = (
+        build_readback_context(context, value, partition),
+        get_partition_paths(manager, context),
+    )
     try:
-        content, loaded = measure_with_manager(manager, loading, lambda: handed_over.hashes)
+        content, loaded = measure_with_manager(manager, input_context, lambda: summary.hashes)
         # A frame that is kept as it is may give other rows each time.
-        if is_spark_batch_frame(value) and (
-            loaded is None or (loaded is value and not handed_over.is_counted)
-        ):
+        if is_spark_batch_frame(value) and (loaded is None or (loaded is value and not summary.is_counted)):
             content = UNBOUND
     except Exception as exc:
-        if under_permit.is_strict and handed_over.had_data and not isinstance(exc, NotImplementedError):
+        if under_permit.is_strict and summary.had_data and not isinstance(exc, NotImplementedError):
             raise _build_uncheckable_error(
                 manager, f"failed to load the asset ({type(exc).__name__})"
             ) from exc
         raise
-    if is_spark_batch_frame(value) and handed_over.is_counted:
+    if is_spark_batch_frame(value) and summary.is_counted:
         from comity.steps.project_stores.spark_frames import release_checkpoint
 
         release_checkpoint(value, loaded)
-    content = add_table_shape(content, value if loaded is UNREAD else loaded, handed_over.restricted)
-    has_only_new_rows = paths is not None and (is_overwriting_manager(manager) or not handed_over.had_data)
+    content = add_table_shape(content, value if loaded is UNREAD else loaded, summary.restricted)
+    has_only_new_rows = paths is not None and (is_overwriting_manager(manager) or not summary.had_data)
     if under_permit.needs_declared_location(type(value)):
         # The value has no rows. The caller has checked the declared place.
         return content
@@ -161,15 +162,15 @@ def _read_back_and_check(
             return content
     from comity.steps.project_stores.stored_table import verify_stored_table
 
-    table, why_unseen = _inspect_stored_table(manager, loading, value, loaded, paths, partition)
+    table, failure_reason = _inspect_stored_table(manager, input_context, value, loaded, paths, partition)
     if table is not None:
         return verify_stored_table(
-            content, table, under_permit, replace(handed_over, had_data=not has_only_new_rows)
+            content, table, under_permit, replace(summary, had_data=not has_only_new_rows)
         )
     if has_only_new_rows:
         return content
-    if under_permit.is_strict and why_unseen:
-        raise _build_uncheckable_error(manager, why_unseen)
+    if under_permit.is_strict and failure_reason:
+        raise _build_uncheckable_error(manager, failure_reason)
     if under_permit.is_strict:
         _warn_older_rows_unchecked(manager, context)
     return content if content is UNBOUND else replace(content, rows=0, columns=())
@@ -185,7 +186,7 @@ def _warn_older_rows_unchecked(manager: object, context: dg.OutputContext) -> No
 
 def _inspect_stored_table(
     manager: Any,
-    loading: dg.InputContext,
+    input_context: dg.InputContext,
     value: object,
     loaded: object,
     paths: Mapping[str, Any] | None,
@@ -195,24 +196,26 @@ def _inspect_stored_table(
     from comity.steps.tables.table_inspection import inspect_table_value
 
     if is_spark_batch_frame(value):
-        table = _inspect_table_with_spark(value, manager, loading, paths[partition] if paths else loaded)
+        table = _inspect_table_with_spark(
+            value, manager, input_context, paths[partition] if paths else loaded
+        )
         if table:
             return table, ""
     if loaded is not UNREAD or paths is None or is_overwriting_manager(manager):
         return inspect_table_value(value if loaded is UNREAD else loaded), _explain_non_table_value(loaded)
-    return _inspect_table_files(manager, loading, paths[partition])
+    return _inspect_table_files(manager, input_context, paths[partition])
 
 
 def _inspect_table_with_spark(
-    frame: Any, manager: Any, loading: dg.InputContext, kept: Any
+    frame: Any, manager: Any, input_context: dg.InputContext, stored: Any
 ) -> InspectedTable | None:
     """The stored table of a frame, if Spark can read it. `kept` is the path or the value that the IO manager has."""
     from comity.steps.project_stores.spark_frames import load_with_merged_schema
     from comity.steps.tables.table_inspection import inspect_table_path, inspect_table_value
 
-    if is_spark_batch_frame(kept):
-        return inspect_table_value(load_with_merged_schema(frame, lambda: manager.load_input(loading)))
-    path: Any = Path(kept) if isinstance(kept, str) else kept
+    if is_spark_batch_frame(stored):
+        return inspect_table_value(load_with_merged_schema(frame, lambda: manager.load_input(input_context)))
+    path: Any = Path(stored) if isinstance(stored, str) else stored
     if not hasattr(path, "is_dir"):
         return None
     table = inspect_table_path(path, csv=False)
@@ -227,7 +230,7 @@ def _inspect_table_with_spark(
 
 
 def _inspect_table_files(
-    manager: Any, loading: dg.InputContext, path: Any
+    manager: Any, input_context: dg.InputContext, path: Any
 ) -> tuple[InspectedTable | None, str]:
     """The table in the files of an IO manager, or why there is none. That is empty if the IO manager only writes."""
     from comity.steps.tables.table_inspection import inspect_table_path, inspect_table_value
@@ -236,7 +239,7 @@ def _inspect_table_files(
     if (table := inspect_table_path(path, csv=False)) is not None:
         return table, ""
     try:
-        loaded = manager.load_input(loading)
+        loaded = manager.load_input(input_context)
         return inspect_table_value(loaded) or inspect_table_path(path), _explain_non_table_value(loaded)
     except NotImplementedError:
         return inspect_table_path(path), ""
@@ -250,9 +253,9 @@ def _explain_non_table_value(loaded: object) -> str:
     )
 
 
-def _build_uncheckable_error(manager: object, why: str) -> UnwritableError:
+def _build_uncheckable_error(manager: object, reason: str) -> UnwritableError:
     return build_unwritable_error(
         NOT_ENFORCEABLE,
-        f"{type(manager).__name__} {why}, so Comity cannot check whether rows from earlier runs violate the"
+        f"{type(manager).__name__} {reason}, so Comity cannot check whether rows from earlier runs violate the"
         " permit. Make sure that the IO manager can load the asset as a table.",
     )

@@ -31,7 +31,7 @@ from comity.steps.tables.formats import build_unwritable_error, is_spark_class, 
 
 
 def require_indexable_subjects(
-    context: StepExecutionContext, outputs: Iterable[tuple[str, dg.AssetKey]], answer: StepResponse
+    context: StepExecutionContext, outputs: Iterable[tuple[str, dg.AssetKey]], response: StepResponse
 ) -> None:
     """Raise `WriteRefused` if an asset names a column of subjects, and is a dbt model or has no value.
 
@@ -39,17 +39,19 @@ def require_indexable_subjects(
     """
     for output_name, key in outputs:
         if DBT_ID in get_asset_metadata(context, key) or get_output_manager(context, output_name) is None:
-            require_no_subject_column(context, key, answer)
+            require_no_subject_column(context, key, response)
 
 
-def require_no_subject_column(context: StepExecutionContext, key: dg.AssetKey, answer: StepResponse) -> None:
+def require_no_subject_column(
+    context: StepExecutionContext, key: dg.AssetKey, response: StepResponse
+) -> None:
     """Raise `WriteRefused` if an output whose rows Comity does not see names a column of subjects."""
     if get_subject_column(get_asset_metadata(context, key)):
         text = (
             f"{get_step_asset_id(context, key)} declares a subject column, but Comity cannot inspect its rows. Declare"
             " the column on an asset whose function returns the table."
         )
-        raise WriteRefused(text, [CodedReason("subjects_not_indexed", message=text)], answer)
+        raise WriteRefused(text, [CodedReason("subjects_not_indexed", message=text)], response)
 
 
 def warn_subjects_not_indexed(context: StepExecutionContext, output_name: str) -> None:
@@ -61,7 +63,7 @@ def warn_subjects_not_indexed(context: StepExecutionContext, output_name: str) -
 
 
 def collect_output_subjects(
-    context: StepExecutionContext, key: dg.AssetKey, value: object, *, keeps_class: bool
+    context: StepExecutionContext, key: dg.AssetKey, value: object, *, preserve_type: bool
 ) -> tuple[object, dict[str, SubjectSet]]:
     """The value to store and, if the asset names a column of subjects, the people in each partition.
 
@@ -96,13 +98,13 @@ def collect_output_subjects(
             f"The asset declares a `{SUBJECT}` column, but its function returned"
             f" {add_indefinite_article(type(value).__name__)} instead of a table.",
         )
-    if is_spark_class(type(value)) or (keeps_class and is_duckdb_relation(value)):
+    if is_spark_class(type(value)) or (preserve_type and is_duckdb_relation(value)):
         text = (
             f"Comity cannot read the `{SUBJECT}` column from a pandas-on-Spark DataFrame or a restricted"
             " DuckDB relation."
         )
         raise build_unwritable_error(NOT_INDEXED, f"{text} Return a pandas, Polars, or Arrow table instead.")
-    stays_reader = keeps_class and is_batch_reader(value)
+    stays_reader = preserve_type and is_batch_reader(value)
     if is_lazy_frame(value) or is_batch_reader(value) or is_duckdb_relation(value):
         value = convert_to_kind(convert_to_arrow(value), get_default_table_kind(value))
     tables: Mapping[str, object] = {partitions[0]: value}
@@ -113,17 +115,17 @@ def collect_output_subjects(
 
 
 def _build_partition_filters(context: StepExecutionContext, key: dg.AssetKey) -> dict[str, Any]:
-    belongs = {
-        partition: read_column_declarations(context, key, partition).belongs
+    filters = {
+        partition: read_column_declarations(context, key, partition).partition_filter
         for partition in list_output_partitions(context, key)
     }
-    if not all(belongs.values()):
+    if not all(filters.values()):
         message = (
             "Each partition has its own subject index, so Comity must be able to split the table by"
             " partition. Specify the partition column in `partition_expr`."
         )
         raise build_unwritable_error("partitions_not_mapped", message)
-    return belongs
+    return filters
 
 
 def _collect_column_subjects(value: object, column: str) -> SubjectSet:

@@ -17,32 +17,32 @@ from comity.dagster_bridge.gate.failures import raise_as_dagster_failures
 from comity.dagster_bridge.gate.partner_inputs import find_undefined_inputs
 from comity.dagster_bridge.introspection.asset_facts import (
     ASSET_KEY,
-    SET_APART,
+    DEV_READ_ONLY_KEY,
     get_asset_id,
     is_partner_asset,
 )
 from comity.dagster_bridge.introspection.gate_facts import GATE_PREFIX
 from comity.node.client import CodedReason
-from comity.node.client.local_node import OUTSIDE, LocalNode
+from comity.node.client.local_node import EXTERNAL_DOMAIN, LocalNode
 from comity.steps.lifecycle.errors import InputMissing
 from comity.steps.tables.formats import FORMATS, FileFormat, UnwritableError
 
 IO_MANAGER: Final = "io_manager"
 """The key of the default IO manager, for outputs that name none."""
-OUTSIDE_MANAGER: Final = "comity_dev_outside"
+EXTERNAL_MANAGER: Final = "comity_dev_outside"
 """The key of the project's own default IO manager. It loads what the project does not make."""
-_MANAGER_OF: Final = "dagster/io_manager_key"
+_IO_MANAGER_METADATA_KEY: Final = "dagster/io_manager_key"
 _STUB: Final = "dagster/auto_created_stub_asset"
 """Dagster's metadata of an asset that is only named in `deps`."""
 
-SAMPLES: Final = "comity_samples"
+SAMPLES_MANAGER: Final = "comity_samples"
 """The key of the IO manager that reads samples."""
 _SAMPLE_OF: Final = "comity/sample_of"
 """Metadata of a stand-in: the id of the partner's asset."""
 
 
 def adapt_for_trial_run(
-    definitions: dg.Definitions, manager: object, outside: str, keys: Collection[str] = (IO_MANAGER,)
+    definitions: dg.Definitions, manager: object, external_domain: str, keys: Collection[str] = (IO_MANAGER,)
 ) -> dg.Definitions:
     """The definitions with another IO manager, and with the assets that the project only reads set apart.
 
@@ -51,10 +51,12 @@ def adapt_for_trial_run(
         keys: the keys under which the IO manager replaces that of the project.
     """
     resources = dict(definitions.resources or {})
-    moved_keys = {key: OUTSIDE_MANAGER + key.removeprefix(IO_MANAGER) for key in keys if key in resources}
+    moved_keys = {key: EXTERNAL_MANAGER + key.removeprefix(IO_MANAGER) for key in keys if key in resources}
     return rebuild_definitions(
         definitions,
-        list(_rename_external_assets(definitions, outside, moved_keys)) if outside else definitions.assets,
+        list(_rename_external_assets(definitions, external_domain, moved_keys))
+        if external_domain
+        else definitions.assets,
         {
             **{name: resources[key] for key, name in moved_keys.items()},
             # A cell of a notebook may pass the same definitions again. They have the project's own managers already.
@@ -65,7 +67,7 @@ def adapt_for_trial_run(
 
 
 def with_partner_samples(
-    definitions: dg.Definitions, project: LocalNode, *, apart: bool = True
+    definitions: dg.Definitions, project: LocalNode, *, is_isolated: bool = True
 ) -> dg.Definitions:
     """The definitions with stand-ins for partners' assets; the same definitions if they have none.
 
@@ -74,11 +76,15 @@ def with_partner_samples(
     assets = _substitute_sample_assets(definitions)
     if assets is None:
         return definitions
-    lacking = (
-        "" if apart else f"create a policy (`comity policy template {project.rules_dir} --dagster .`) and "
+    prerequisite = (
+        ""
+        if is_isolated
+        else f"create a policy (`comity policy template {project.rules_dir} --dagster .`) and "
     )
-    samples = SampleIOManager(project.samples_dir, lacking)
-    return rebuild_definitions(definitions, assets, {**(definitions.resources or {}), SAMPLES: samples})
+    samples = SampleIOManager(project.samples_dir, prerequisite)
+    return rebuild_definitions(
+        definitions, assets, {**(definitions.resources or {}), SAMPLES_MANAGER: samples}
+    )
 
 
 def rebuild_definitions(
@@ -101,7 +107,7 @@ def rebuild_definitions(
 
 
 def _rename_external_assets(
-    definitions: dg.Definitions, outside: str, moved_keys: Mapping[str, str]
+    definitions: dg.Definitions, external_domain: str, moved_keys: Mapping[str, str]
 ) -> Iterator[Any]:
     """The assets of a project. Those that it does not make are named in `outside`, a domain that no policy covers.
 
@@ -109,20 +115,20 @@ def _rename_external_assets(
     """
 
     def rename_external_spec(spec: dg.AssetSpec) -> dg.AssetSpec:
-        manager = str(spec.metadata.get(_MANAGER_OF, IO_MANAGER))
-        named = spec.merge_attributes(metadata=_build_external_metadata(outside, spec.key))
-        return named.with_io_manager_key(moved_keys.get(manager, manager))
+        manager = str(spec.metadata.get(_IO_MANAGER_METADATA_KEY, IO_MANAGER))
+        renamed = spec.merge_attributes(metadata=_build_external_metadata(external_domain, spec.key))
+        return renamed.with_io_manager_key(moved_keys.get(manager, manager))
 
     # Before anything is changed: Dagster looks at all definitions to tell which assets are only named.
     graph = definitions.resolve_asset_graph()
-    only_named = [key for key in graph.external_asset_keys if _STUB in graph.get(key).metadata]
-    yield from (rename_external_spec(dg.AssetSpec(key)) for key in sorted(only_named))
+    stub_keys = [key for key in graph.external_asset_keys if _STUB in graph.get(key).metadata]
+    yield from (rename_external_spec(dg.AssetSpec(key)) for key in sorted(stub_keys))
     for asset in definitions.assets or ():
         if isinstance(asset, dg.SourceAsset):
             # Dagster cannot copy it with its function. This process has no other use for it.
             asset.metadata = asset.raw_metadata = {
                 **asset.raw_metadata,
-                **_build_external_metadata(outside, asset.key),
+                **_build_external_metadata(external_domain, asset.key),
             }
             manager = asset.io_manager_key or IO_MANAGER
             asset.io_manager_key = moved_keys.get(manager, manager)
@@ -135,8 +141,8 @@ def _rename_external_assets(
             yield asset
 
 
-def _build_external_metadata(outside: str, key: dg.AssetKey) -> dict[str, Any]:
-    return {ASSET_KEY: "/".join((outside, *key.path)), SET_APART: True}
+def _build_external_metadata(external_domain: str, key: dg.AssetKey) -> dict[str, Any]:
+    return {ASSET_KEY: "/".join((external_domain, *key.path)), DEV_READ_ONLY_KEY: True}
 
 
 class SampleIOManager(dg.IOManager):
@@ -146,7 +152,7 @@ class SampleIOManager(dg.IOManager):
     """
 
     def __init__(self, folder: Path, lacking: str = "") -> None:
-        self._folder, self._lacking = folder, lacking
+        self._folder, self._prerequisite = folder, lacking
 
     def handle_output(self, context: dg.OutputContext, obj: object) -> None:
         raise NotImplementedError
@@ -163,29 +169,37 @@ class SampleIOManager(dg.IOManager):
 
         upstream = context.upstream_output
         name = str(upstream.definition_metadata[_SAMPLE_OF] if upstream is not None else context.name)
-        files: dict[FileFormat, Path] = {form: self._folder / f"{name}.{form}" for form in FORMATS.values()}
-        form: FileFormat | None = next((kind for kind, file in files.items() if file.is_file()), None)
-        if form is None or self._lacking:
+        files: dict[FileFormat, Path] = {
+            file_format: self._folder / f"{name}.{file_format}" for file_format in FORMATS.values()
+        }
+        file_format: FileFormat | None = next((kind for kind, file in files.items() if file.is_file()), None)
+        if file_format is None or self._prerequisite:
             raise InputMissing(
                 f"{name} is a partner's asset, which can be read only through your organization's node. To"
-                f" develop without that node, {self._lacking}put sample rows in {files['csv']} (or a"
+                f" develop without that node, {self._prerequisite}put sample rows in {files['csv']} (or a"
                 " .parquet file with the same name).",
                 [CodedReason("file_missing", {"asset": name})],
             )
         try:
-            table = parse_table(files[form].read_bytes(), form, as_arrow=form == "parquet")
+            table = parse_table(
+                files[file_format].read_bytes(), file_format, as_arrow=file_format == "parquet"
+            )
         except (OSError, UnwritableError) as exc:
             cause = CodedReason("file_unusable", message=str(exc))
-            raise InputMissing(f"Cannot read {files[form]}: {exc}", [cause]) from exc
+            raise InputMissing(f"Cannot read {files[file_format]}: {exc}", [cause]) from exc
         context.log.info(
             "Comity: %s is a partner's asset, so the step reads sample data from %s instead.",
             name,
-            files[form],
+            files[file_format],
         )
-        wanted = RequestedTableType.from_annotation(
+        requested_type = RequestedTableType.from_annotation(
             context.dagster_type.typing_type, (context.definition_metadata or {}).get("columns")
         )
-        return {"sample": wanted.convert_table(table)} if wanted.by_partition else wanted.convert_table(table)
+        return (
+            {"sample": requested_type.convert_table(table)}
+            if requested_type.by_partition
+            else requested_type.convert_table(table)
+        )
 
 
 def _substitute_sample_assets(definitions: dg.Definitions) -> list[Any] | None:
@@ -208,5 +222,5 @@ def _substitute_sample_assets(definitions: dg.Definitions) -> list[Any] | None:
 
 def _build_sample_spec(spec: dg.AssetSpec) -> dg.AssetSpec:
     name = get_asset_id(spec.key, spec.metadata)
-    metadata = {_SAMPLE_OF: name, ASSET_KEY: f"{OUTSIDE}/{name}", SET_APART: True}
-    return spec.merge_attributes(metadata=metadata).with_io_manager_key(SAMPLES)
+    metadata = {_SAMPLE_OF: name, ASSET_KEY: f"{EXTERNAL_DOMAIN}/{name}", DEV_READ_ONLY_KEY: True}
+    return spec.merge_attributes(metadata=metadata).with_io_manager_key(SAMPLES_MANAGER)

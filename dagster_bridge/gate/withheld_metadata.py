@@ -22,12 +22,12 @@ def strip_result_metadata(result: object) -> StrippedResult:
     """A result of a step's function with its value alone, and how many entries were taken out.
 
     A data version stays, because Dagster needs it to tell what is stale. So does a check's verdict. The metadata
-    of an output stay until `bare_output`.
+    of an output stay until `strip_output_metadata`.
     """
     original: Any = result
     if isinstance(result, dg.MaterializeResult):
         checks, removed = _strip_metadata_from_checks(original.check_results)
-        bare: object = dg.MaterializeResult(
+        stripped: object = dg.MaterializeResult(
             original.asset_key,
             original.metadata,
             checks,
@@ -35,20 +35,22 @@ def strip_result_metadata(result: object) -> StrippedResult:
             original.tags,
             value=original.value,
         )
-        return bare, removed
+        return stripped, removed
     if isinstance(result, dg.ObserveResult):
         checks, removed = _strip_metadata_from_checks(original.check_results)
-        bare = dg.ObserveResult(original.asset_key, check_results=checks, data_version=original.data_version)
-        return bare, removed + _count_metadata_entries(original.metadata, original.tags)
+        stripped = dg.ObserveResult(
+            original.asset_key, check_results=checks, data_version=original.data_version
+        )
+        return stripped, removed + _count_metadata_entries(original.metadata, original.tags)
     if isinstance(result, dg.AssetObservation):
-        bare = dg.AssetObservation(original.asset_key, partition=original.partition)
-        return bare, _count_metadata_entries(original.metadata, original.tags, original.description)
+        stripped = dg.AssetObservation(original.asset_key, partition=original.partition)
+        return stripped, _count_metadata_entries(original.metadata, original.tags, original.description)
     if isinstance(result, dg.AssetCheckResult):
         return _strip_check_metadata(original)
     if isinstance(result, dg.AssetCheckEvaluation):
         # Earlier releases of Dagster take no partition.
         partition: dict[str, Any] = {"partition": original.partition} if get_check_partition(original) else {}
-        bare = dg.AssetCheckEvaluation(
+        stripped = dg.AssetCheckEvaluation(
             asset_key=original.asset_key,
             check_name=original.check_name,
             passed=original.passed,
@@ -58,38 +60,38 @@ def strip_result_metadata(result: object) -> StrippedResult:
             blocking=original.blocking,
             **partition,
         )
-        return bare, _count_metadata_entries(original.metadata, original.description)
+        return stripped, _count_metadata_entries(original.metadata, original.description)
     if isinstance(result, dg.ExpectationResult):
-        bare = dg.ExpectationResult(original.success, original.label)
-        return bare, _count_metadata_entries(original.metadata, original.description)
+        stripped = dg.ExpectationResult(original.success, original.label)
+        return stripped, _count_metadata_entries(original.metadata, original.description)
     return result, 0
 
 
 def strip_output_metadata(output: Any) -> StrippedResult:
     """An output with its value and its data version alone. Dagster has merged all its metadata into it."""
-    kind = cast("Any", type(output))
+    output_type = cast("Any", type(output))
     if isinstance(output, dg.DynamicOutput):
         dynamic = cast("Any", output)
-        return kind(dynamic.value, dynamic.mapping_key, dynamic.output_name), _count_metadata_entries(
+        return output_type(dynamic.value, dynamic.mapping_key, dynamic.output_name), _count_metadata_entries(
             dynamic.metadata
         )
-    bare = kind(output.value, output.output_name, data_version=output.data_version)
-    return bare, _count_metadata_entries(output.metadata, output.tags)
+    stripped = output_type(output.value, output.output_name, data_version=output.data_version)
+    return stripped, _count_metadata_entries(output.metadata, output.tags)
 
 
 def _strip_check_metadata(result: Any) -> tuple[dg.AssetCheckResult, int]:
-    bare = dg.AssetCheckResult(
+    stripped = dg.AssetCheckResult(
         passed=result.passed,
         asset_key=result.asset_key,
         check_name=result.check_name,
         severity=result.severity,
     )
-    return bare, _count_metadata_entries(result.metadata, result.description)
+    return stripped, _count_metadata_entries(result.metadata, result.description)
 
 
 def _strip_metadata_from_checks(results: Sequence[Any] | None) -> tuple[list[dg.AssetCheckResult], int]:
-    bare = [_strip_check_metadata(result) for result in results or ()]
-    return [result for result, _ in bare], sum(removed for _, removed in bare)
+    stripped = [_strip_check_metadata(result) for result in results or ()]
+    return [result for result, _ in stripped], sum(removed for _, removed in stripped)
 
 
 def _count_metadata_entries(*attached: Any) -> int:

@@ -23,7 +23,7 @@ from comity.dagster_bridge.introspection.internals import StepExecutionContext, 
 from comity.dagster_bridge.introspection.reversibility import ReversibilityByAsset
 from comity.node.client import InputSpec, OutputSpec
 from comity.protocol.errors import ConfigError
-from comity.protocol.limits import ITEMS_MAX
+from comity.protocol.limits import INTENT_PARTITIONS_MAX
 from comity.protocol.serialization.name_escaping import AssetPartitionKey, escape_asset_name
 from comity.steps.storage.declared_columns import DeclaredColumns
 
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
 _DBT_MATERIALIZATION: Final = "dagster-dbt/materialization_type"
 ASSET_KEY: Final = "comity/asset"
 """Asset metadata that you set. Identifies an external asset as a partner's asset by its full ID, `<member>/<path>`."""
-SHARED: Final = "comity/shared"
+SHARED_KEY: Final = "comity/shared"
 """Metadata on a partner's asset, set by `partner_assets`. Indicates that the partner shares the asset through its
 node."""
-SET_APART: Final = "comity/set_apart"
+DEV_READ_ONLY_KEY: Final = "comity/set_apart"
 """Internal. Marks an asset that a development run only reads, and that has been given a `comity/asset` ID that no
 policy covers."""
 EXTERNAL_EFFECT: Final = "comity/external_effect"
@@ -49,7 +49,7 @@ PARTITION_EXPR: Final = "partition_expr"
 UNTYPED: Final = "string"
 """The type that Dagster fills in if a column has no declared type. Such a column is not checked."""
 
-INPUTS_MAX: Final = ITEMS_MAX
+INPUTS_MAX: Final = INTENT_PARTITIONS_MAX
 """Most asset partitions that one step can read: as many as an intent can make."""
 
 
@@ -59,10 +59,10 @@ def get_asset_id(key: dg.AssetKey, metadata: Mapping[str, Any]) -> str:
     Raises:
         ConfigError: the metadata names no asset.
     """
-    named = metadata.get(ASSET_KEY)
-    if named is None:
+    declared_id = metadata.get(ASSET_KEY)
+    if declared_id is None:
         return escape_asset_name("/".join(key.path))
-    text = named.value if isinstance(named, dg.TextMetadataValue) else named
+    text = declared_id.value if isinstance(declared_id, dg.TextMetadataValue) else declared_id
     if not isinstance(text, str) or "/" not in text:
         raise ConfigError(
             f"Invalid {ASSET_KEY} metadata on {key.to_user_string()}: expected `<member>/<path>`, got"
@@ -73,16 +73,16 @@ def get_asset_id(key: dg.AssetKey, metadata: Mapping[str, Any]) -> str:
 
 def is_partner_asset(metadata: Mapping[str, Any]) -> bool:
     """Whether the metadata of an asset say that a partner makes it."""
-    return ASSET_KEY in metadata and SET_APART not in metadata
+    return ASSET_KEY in metadata and DEV_READ_ONLY_KEY not in metadata
 
 
 def get_asset_id_from_graph(graph: AssetGraph, key: dg.AssetKey) -> str:
-    """The id of an asset that a graph has, or only names. Raises as `asset_name`."""
+    """The id of an asset that a graph has, or only names. Raises as `get_asset_id`."""
     return get_asset_id(key, graph.get(key).metadata if graph.has(key) else {})
 
 
 def collect_output_and_upstream_ids(
-    graph: AssetGraph, outputs: Collection[dg.AssetKey], read: Iterable[dg.AssetKey] = ()
+    graph: AssetGraph, outputs: Collection[dg.AssetKey], input_keys: Iterable[dg.AssetKey] = ()
 ) -> tuple[frozenset[str], frozenset[str]]:
     """The assets that some work makes, and all that they come from, however far up. No limit on size applies.
 
@@ -91,7 +91,7 @@ def collect_output_and_upstream_ids(
     """
     origins = {origin for key in outputs for origin in graph.get_ancestor_asset_keys(key)}
     name = partial(get_asset_id_from_graph, graph)
-    return frozenset(map(name, outputs)), frozenset(map(name, origins.union(read)))
+    return frozenset(map(name, outputs)), frozenset(map(name, origins.union(input_keys)))
 
 
 def find_input_keys(graph: AssetGraph, keys: Collection[dg.AssetKey]) -> set[dg.AssetKey]:
@@ -108,13 +108,13 @@ def is_virtual(graph: AssetGraph, key: dg.AssetKey) -> bool:
 
 def trace_view_sources(graph: AssetGraph, key: dg.AssetKey) -> tuple[set[dg.AssetKey], set[dg.AssetKey]]:
     """The views that an asset consists of, and all assets that these read. Both are empty if it is not a view."""
-    whole: AssetGraph = getattr(graph, "source_asset_graph", graph)
+    full_graph: AssetGraph = getattr(graph, "source_asset_graph", graph)
     views, sources, pending = set[dg.AssetKey](), set[dg.AssetKey](), {key}
     while pending:
-        if _is_dbt_view(whole, view := pending.pop()):
+        if _is_dbt_view(full_graph, view := pending.pop()):
             views.add(view)
-            pending |= whole.get(view).parent_keys - sources
-            sources |= whole.get(view).parent_keys
+            pending |= full_graph.get(view).parent_keys - sources
+            sources |= full_graph.get(view).parent_keys
     return views, sources
 
 
@@ -124,31 +124,33 @@ def _is_dbt_view(graph: AssetGraph, key: dg.AssetKey) -> bool:
     return bool(getattr(kind, "value", kind) == "view")
 
 
-def _require_view_sources_declared(where: str, graph: AssetGraph, read: Collection[dg.AssetKey]) -> None:
+def _require_view_sources_declared(
+    step_label: str, graph: AssetGraph, input_keys: Collection[dg.AssetKey]
+) -> None:
     """Raise `ConfigError` if some work reads a virtual asset that no step makes, and does not name its sources."""
     # The graph of a job has only the job's assets and their parents.
-    whole: AssetGraph = getattr(graph, "source_asset_graph", graph)
-    for key in read:
-        if not is_virtual(whole, key):
+    full_graph: AssetGraph = getattr(graph, "source_asset_graph", graph)
+    for key in input_keys:
+        if not is_virtual(full_graph, key):
             continue
-        if whole.get(key).is_materializable:
+        if full_graph.get(key).is_materializable:
             continue
-        sources = whole.get_non_virtual_ancestor_keys(key)
-        if unnamed := sorted(source.to_user_string() for source in sources if source not in read):
+        sources = full_graph.get_non_virtual_ancestor_keys(key)
+        if undeclared := sorted(source.to_user_string() for source in sources if source not in input_keys):
             raise ConfigError(
-                f"Cannot run {where}, because it reads {key.to_user_string()}, a virtual asset without a"
+                f"Cannot run {step_label}, because it reads {key.to_user_string()}, a virtual asset without a"
                 " function. The step's lineage would omit the data behind that view. Add"
-                f" {', '.join(unnamed)} to the step's `deps`."
+                f" {', '.join(undeclared)} to the step's `deps`."
             )
 
 
 def iter_output_specs(
-    where: str,
+    step_label: str,
     graph: AssetGraph,
     keys: Collection[dg.AssetKey],
     partitions: tuple[str, ...],
     stores: ReversibilityByAsset,
-    unseen: Collection[str],
+    unchecked_assets: Collection[str],
 ) -> Iterator[OutputSpec]:
     """The outputs of a unit of work.
 
@@ -162,20 +164,28 @@ def iter_output_specs(
         ConfigError: there are more outputs than one intent holds, or the metadata of an asset does not say clearly
             whether it has an outside effect, or which column names its subjects.
     """
-    if len(keys) * max(1, len(partitions)) > ITEMS_MAX:
+    if len(keys) * max(1, len(partitions)) > INTENT_PARTITIONS_MAX:
         raise ConfigError(
-            f"Cannot run {where}, because it materializes {len(partitions)} partitions of {len(keys)} assets"
-            f" at once, and the limit is {ITEMS_MAX} outputs per step. Run it in smaller partition ranges."
+            f"Cannot run {step_label}, because it materializes {len(partitions)} partitions of {len(keys)} assets"
+            f" at once, and the limit is {INTENT_PARTITIONS_MAX} outputs per step. Run it in smaller partition ranges."
         )
-    outside = {parent for key in keys for parent in graph.get(key).parent_keys if parent not in keys}
+    external_parents = {parent for key in keys for parent in graph.get(key).parent_keys if parent not in keys}
     for key in keys:
         node = graph.get(key)
         name, metadata = get_asset_id_from_graph(graph, key), node.metadata
-        inside = {parent for parent in node.parent_keys if parent in keys and parent != key}
+        internal_parents = {parent for parent in node.parent_keys if parent in keys and parent != key}
         # None stands for all inputs of the unit.
-        read = set(node.parent_keys) if DBT_ID in metadata else outside | inside if inside else None
+        input_keys = (
+            set(node.parent_keys)
+            if DBT_ID in metadata
+            else external_parents | internal_parents
+            if internal_parents
+            else None
+        )
         reads = (
-            sorted(get_asset_id_from_graph(graph, source) for source in read) if read is not None else None
+            sorted(get_asset_id_from_graph(graph, source) for source in input_keys)
+            if input_keys is not None
+            else None
         )
         columns, notes = get_declared_column_names(metadata), build_column_annotations(metadata)
         external_effect = _has_external_effect(name, metadata)
@@ -192,16 +202,16 @@ def iter_output_specs(
                 reads=reads,
                 column_notes=notes,
                 keeps_rows=may_retain_older_rows(metadata),
-                is_unseen=name in unseen,
+                is_unseen=name in unchecked_assets,
             )
 
 
 def build_input_specs(
-    where: str,
+    step_label: str,
     graph: AssetGraph,
     instance: dg.DagsterInstance,
     outputs: tuple[dg.AssetKey, ...],
-    read: Collection[dg.AssetKey],
+    input_keys: Collection[dg.AssetKey],
     partitions: tuple[str, ...],
 ) -> tuple[InputSpec, ...]:
     """The slots that a unit of work reads of the assets in `read`. `where` names the unit in errors.
@@ -210,10 +220,10 @@ def build_input_specs(
         ConfigError: the unit reads more slots than one intent can hold, or a view whose sources it does not name.
     """
     if outputs:
-        _require_view_sources_declared(where, graph, read)
+        _require_view_sources_declared(step_label, graph, input_keys)
     slots: set[AssetPartitionKey] = set()
     with partition_loading_context(dynamic_partitions_store=instance):
-        for key in read:
+        for key in input_keys:
             name = get_asset_id_from_graph(graph, key)
             if not graph.has(key) or graph.get(key).partitions_def is None:
                 slots.add(AssetPartitionKey(name, ""))
@@ -229,7 +239,7 @@ def build_input_specs(
                     )
                     if len(slots) > INPUTS_MAX:
                         raise ConfigError(
-                            f"Cannot run {where}, because it reads more than {INPUTS_MAX} partitions at"
+                            f"Cannot run {step_label}, because it reads more than {INPUTS_MAX} partitions at"
                             " once. Run it in smaller partition ranges."
                         )
             if not outputs:
@@ -294,7 +304,7 @@ def read_column_declarations(
 
 
 def get_partition_conditions(node: Any, partition: str, column: str = "") -> dict[str, str | TimeWindow]:
-    """The rows of one partition of an asset, by a column or by `partition_expr`. Raises as `declared_of`."""
+    """The rows of one partition of an asset, by a column or by `partition_expr`. Raises as `read_column_declarations`."""
     return _build_partition_filter(
         node.partitions_def, column or node.metadata.get(PARTITION_EXPR), partition, node.key
     )

@@ -32,16 +32,16 @@ def build_source_loaders(definitions: dg.Definitions, entry: Path) -> SourceLoad
     """The sources of the assets. Code that cannot be read has none."""
     sources: SourceLoaders = {}
     with contextlib.suppress(ConfigError):
-        code, read = ProjectCode(entry), cache(_load_dbt_project)
+        code, load_project = ProjectCode(entry), cache(_load_dbt_project)
         resources = definitions.resources or {}
         for assets in iter_executable_assets(definitions):
             source = cache(partial(_list_definition_source, code, assets))
             for spec in assets.specs:
-                of_asset: Callable[[], AssetSource] = source
+                load_source: Callable[[], AssetSource] = source
                 if DBT_ID in spec.metadata:
                     used = [resources.get(key) for key in sorted(assets.required_resource_keys)]
-                    of_asset = partial(_list_model_source, source, spec.metadata, used, read)
-                sources[get_asset_id(spec.key, spec.metadata)] = of_asset
+                    load_source = partial(_list_model_source, source, spec.metadata, used, load_project)
+                sources[get_asset_id(spec.key, spec.metadata)] = load_source
     return sources
 
 
@@ -63,10 +63,10 @@ def _load_dbt_project(folder: str) -> DbtSources:
 
 
 def _list_model_source(
-    of_op: Callable[[], AssetSource],
+    load_op_source: Callable[[], AssetSource],
     metadata: Mapping[str, Any],
     resources: list[Any],
-    read: Callable[[str], DbtSources],
+    load_project: Callable[[str], DbtSources],
 ) -> AssetSource:
     """The source of a model. dbt's own process checks that it has parsed these files.
 
@@ -77,18 +77,18 @@ def _list_model_source(
     holders = (metadata.get("dagster_dbt/project"), *resources)
     folders = filter(None, (getattr(holder, "project_dir", None) for holder in holders))
     if model in manifest.get("nodes", ()):
-        for project in map(read, map(str, folders)):
-            is_its = project.name == manifest["metadata"].get("project_name")
-            if is_its and (lists := project.get_node_file_lists(manifest, model)):
-                return replace(of_op(), lists=[*of_op().lists, *lists])
+        for project in map(load_project, map(str, folders)):
+            is_same_project = project.name == manifest["metadata"].get("project_name")
+            if is_same_project and (lists := project.get_node_file_lists(manifest, model)):
+                return replace(load_op_source(), file_lists=[*load_op_source().file_lists, *lists])
     raise ConfigError(f"Cannot find the source files of {model}.")
 
 
 def _list_definition_source(code: ProjectCode, assets: dg.AssetsDefinition) -> AssetSource:
     functions = [inspect.unwrap(get_op_function(op)) for op in assets.node_def.iterate_op_defs()]
-    known = [function.__code__ for function in functions if inspect.isfunction(function)]
-    named = [(body.co_filename, body.co_qualname) for body in known]
+    code_objects = [function.__code__ for function in functions if inspect.isfunction(function)]
+    function_refs = [(body.co_filename, body.co_qualname) for body in code_objects]
     # A graph is more than its ops, even if it has only one.
     return code.get_source_for_functions(
-        named if isinstance(assets.node_def, dg.OpDefinition) else [*named, ("", "")]
+        function_refs if isinstance(assets.node_def, dg.OpDefinition) else [*function_refs, ("", "")]
     )

@@ -49,8 +49,8 @@ def build_column_annotations(metadata: Mapping[str, Any]) -> list[ColumnAnnotati
     lineage = metadata.get(COLUMN_LINEAGE)
     lineage = lineage.value if isinstance(lineage, dg.TableColumnLineageMetadataValue) else lineage
     if isinstance(lineage, dg.TableColumnLineage):
-        for name, read in lineage.deps_by_column.items():
-            sources[name].update(source.column_name for source in read)
+        for name, dependencies in lineage.deps_by_column.items():
+            sources[name].update(source.column_name for source in dependencies)
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
     if manifest is not None and DBT_ID in metadata:
         from comity.node.sql_tracing.dbt_manifest import read_dbt_columns

@@ -18,7 +18,7 @@ from comity.protocol.serialization.name_escaping import escape_asset_name
 from comity.steps.evidence.direct_writes import DirectWrite, find_writes_in_source
 
 _DEFAULT_MANAGER: Final = "io_manager"
-_PLACES: Final = re.compile(r"bucket|container|database|dataset|dir|host|path|prefix|schema|url")
+_LOCATION_SETTINGS: Final = re.compile(r"bucket|container|database|dataset|dir|host|path|prefix|schema|url")
 """Settings of an IO manager that say where it writes."""
 _WRITES_FILE: Final = re.compile(
     r"""\b(copy(?=\s[^;]*\bto\s*(?:['"{]|program\b)|\s+into\s+[@'])"""
@@ -37,8 +37,8 @@ def describe_io_manager(key: str, manager: object) -> list[str]:
     if key == _DEFAULT_MANAGER:
         return []
     fields: Mapping[str, Any] = getattr(type(manager), "model_fields", {})
-    places = [str(getattr(manager, name, "")) for name in fields if _PLACES.search(name)]
-    return [key, type(manager).__name__, *places]
+    locations = [str(getattr(manager, name, "")) for name in fields if _LOCATION_SETTINGS.search(name)]
+    return [key, type(manager).__name__, *locations]
 
 
 def is_published(manager: object, path: str) -> bool:
@@ -116,48 +116,48 @@ class ExportHints:
         managers: by asset, the key of its IO manager if others may read there.
     """
 
-    unread: frozenset[dg.AssetKey] = frozenset()
+    terminal_assets: frozenset[dg.AssetKey] = frozenset()
     managers: Mapping[dg.AssetKey, str] = field(default_factory=dict[dg.AssetKey, str])
-    read: frozenset[str] = frozenset()
+    consumed_assets: frozenset[str] = frozenset()
 
     def has_reader(self, name: str) -> bool:
         """Return whether another asset in the code location reads the asset."""
-        return escape_asset_name(name) in self.read
+        return escape_asset_name(name) in self.consumed_assets
 
 
 def collect_export_hints(definitions: dg.Definitions) -> ExportHints:
     shared: Mapping[str, Any] = definitions.resources or {}
-    stores, read = dict[dg.AssetKey, list[str]](), set[dg.AssetKey]()
+    stores, consumed = dict[dg.AssetKey, list[str]](), set[dg.AssetKey]()
     for assets in iter_executable_assets(definitions):
         for spec in assets.specs:
             # An asset that reads its own earlier partitions is not its own downstream reader.
-            read.update({dependency.asset_key for dependency in spec.deps} - {spec.key})
+            consumed.update({dependency.asset_key for dependency in spec.deps} - {spec.key})
         for key in assets.keys_by_output_name.values():
             name = assets.get_io_manager_key_for_asset_key(key)
             stores[key] = describe_io_manager(name, assets.resource_defs.get(name, shared.get(name)))
-    elsewhere = find_remote_io_managers(list(stores.values()))
-    managers = {key: store[0] for key, store in stores.items() if store and store[0] in elsewhere}
-    names = frozenset(escape_asset_name("/".join(key.path)) for key in stores.keys() & read)
-    return ExportHints(frozenset(stores.keys() - read), managers, names)
+    remote_managers = find_remote_io_managers(list(stores.values()))
+    managers = {key: store[0] for key, store in stores.items() if store and store[0] in remote_managers}
+    names = frozenset(escape_asset_name("/".join(key.path)) for key in stores.keys() & consumed)
+    return ExportHints(frozenset(stores.keys() - consumed), managers, names)
 
 
 def find_step_export_signals(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> dict[str, str]:
     """The signs of a step's outputs, by their names. The node looks at the names by itself."""
-    assets, graph, signs = context.assets_def, context.job_def.asset_layer.asset_graph, dict[str, str]()
+    assets, graph, signals = context.assets_def, context.job_def.asset_layer.asset_graph, dict[str, str]()
     if assets is None:
-        return signs
+        return signals
     for key in keys:
         node, manager_key = graph.get(key), assets.get_io_manager_key_for_asset_key(key)
         manager = _get_configured_manager(context, manager_key)
-        sign = detect_export(
+        signal = detect_export(
             "",
             group=node.group_name or "",
             folder=get_dbt_folder(node.metadata),
             store=describe_io_manager(manager_key, manager),
             published=is_published(manager, "/".join(key.path)),
         )
-        signs |= {get_asset_id_from_graph(graph, key): sign} if sign else {}
-    return signs
+        signals |= {get_asset_id_from_graph(graph, key): signal} if signal else {}
+    return signals
 
 
 def _get_configured_manager(context: StepExecutionContext, key: str) -> object:

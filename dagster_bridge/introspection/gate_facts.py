@@ -83,18 +83,22 @@ def read_gate_facts(metadata: Mapping[str, object]) -> GateFacts | None:
         return None
     gates = [_parse_gate_facts(value) for value in entries]
     first, *others = gates
-    bare = partial(
+    strip_asset_fields = partial(
         msgspec.structs.replace, stores={}, purposes={}, unseen=(), pooled=(), sources=SourceManifest()
     )
-    if any(bare(other) != bare(first) for other in others):
+    if any(strip_asset_fields(other) != strip_asset_fields(first) for other in others):
         raise ConflictingGatesError(
             "The definitions in this code location were passed to govern() with conflicting options."
         )
     stores = {name: kind for gate in gates for name, kind in gate.stores.items()}
     purposes = {name: purpose for gate in gates for name, purpose in gate.purposes.items()}
     unseen = tuple(sorted({name for gate in gates for name in gate.unseen}))
-    forms = [gate.sources for gate in gates]
-    pairs = [(name, [form.lists[at] for at in ats]) for form in forms for name, ats in form.assets.items()]
+    gate_sources = [gate.sources for gate in gates]
+    pairs = [
+        (name, [gate_source.lists[index] for index in indices])
+        for gate_source in gate_sources
+        for name, indices in gate_source.assets.items()
+    ]
     sources = dict(pairs)
     return msgspec.structs.replace(
         first,

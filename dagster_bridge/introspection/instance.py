@@ -60,24 +60,32 @@ MAX_RETRIES_TAG: Final = "dagster/max_retries"
 """Dagster's own: how often its daemon starts a failed run again."""
 RETRY_ON_FAILURE_TAG: Final = "dagster/retry_on_asset_or_op_failure"
 """Dagster's own: whether its daemon may start a run again after a step of it has failed."""
-_BEFORE: Final[Mapping[str, str]] = {
+_BACKUP_TAGS: Final[Mapping[str, str]] = {
     MAX_RETRIES_TAG: "comity/max_retries",
     RETRY_ON_FAILURE_TAG: "comity/retry_on_failure",
 }
 """Tags in which a refused run keeps the previous values of these tags; empty if a tag had no value."""
-_REFUSED: Final = "GovernanceRefusal"
+_REFUSAL_ERROR_NAME: Final = "GovernanceRefusal"
 _TAG_LIMITS: Final = "tag_concurrency_limits"
-_OVER: Final = (dg.DagsterRunStatus.SUCCESS, dg.DagsterRunStatus.FAILURE, dg.DagsterRunStatus.CANCELED)
-_OUTSIDE: Final = (dg.DagsterRunStatus.NOT_STARTED, dg.DagsterRunStatus.MANAGED)
+_FINISHED_STATUSES: Final = (
+    dg.DagsterRunStatus.SUCCESS,
+    dg.DagsterRunStatus.FAILURE,
+    dg.DagsterRunStatus.CANCELED,
+)
+_UNLAUNCHED_STATUSES: Final = (dg.DagsterRunStatus.NOT_STARTED, dg.DagsterRunStatus.MANAGED)
 """Runs that were not launched yet, and runs of which Dagster only keeps a record."""
-OPEN: Final = tuple(status for status in dg.DagsterRunStatus if status not in (*_OVER, *_OUTSIDE))
+ACTIVE_STATUSES: Final = tuple(
+    status for status in dg.DagsterRunStatus if status not in (*_FINISHED_STATUSES, *_UNLAUNCHED_STATUSES)
+)
 """All others, also in a status that a later version of Dagster has added: such a run may still write."""
 
 
 def open_project_instance() -> dg.DagsterInstance:
     """The instance of the project, which knows its partitions, or an empty one."""
-    kind: Any = dg.DagsterInstance
-    return cast("dg.DagsterInstance", kind.get() if is_dagster_home_set() else kind.ephemeral())
+    instance_class: Any = dg.DagsterInstance
+    return cast(
+        "dg.DagsterInstance", instance_class.get() if is_dagster_home_set() else instance_class.ephemeral()
+    )
 
 
 def load_graph_and_metadata(
@@ -131,7 +139,7 @@ def create_replacement_run(
     planned: tuple[Any, Any],
     graph: Any,
 ) -> None:
-    """Create a run that replaces a run, and submit it to nobody yet. `planned` is from `planned_job`."""
+    """Create a run that replaces a run, and submit it to nobody yet. `planned` is from `plan_subset_job`."""
     job, plan = planned
     root = run.root_run_id or run.run_id
     # Dagster does not declare the types of its parameters.
@@ -171,10 +179,10 @@ def log_run_event(
     run: dg.DagsterRun,
     message: str,
     metadata: Mapping[str, Any],
-    teller: type[object],
+    reporter_class: type[object],
 ) -> None:
     """Write an event without an error into a run's log: only for such events the user interface shows the metadata."""
-    instance.report_engine_event(message, run, EngineEventData(metadata=dict(metadata)), cls=teller)
+    instance.report_engine_event(message, run, EngineEventData(metadata=dict(metadata)), cls=reporter_class)
 
 
 def requeue_run(instance: dg.DagsterInstance, run: dg.DagsterRun) -> None:
@@ -187,24 +195,28 @@ def build_no_retry_tags(run: dg.DagsterRun, tag: str, value: str) -> dict[str, s
 
     Dagster copies all tags to a re-execution. The re-execution may be permitted, and then gets its retries back.
     """
-    before = _BEFORE[tag]
-    return {tag: value, before: run.tags.get(before, run.tags.get(tag, ""))}
+    backup_tag = _BACKUP_TAGS[tag]
+    return {tag: value, backup_tag: run.tags.get(backup_tag, run.tags.get(tag, ""))}
 
 
 def build_restore_retry_tags(instance: dg.DagsterInstance, run: dg.DagsterRun) -> dict[str, str]:
     """Tags that give a permitted run its retries back if it re-executes a refused run. Empty for any other run."""
-    usual = {
+    defaults = {
         MAX_RETRIES_TAG: str(instance.run_retries_max_retries),
         RETRY_ON_FAILURE_TAG: str(instance.run_retries_retry_on_asset_or_op_failure).lower(),
     }
-    return {tag: run.tags[before] or usual[tag] for tag, before in _BEFORE.items() if before in run.tags}
+    return {
+        tag: run.tags[backup_tag] or defaults[tag]
+        for tag, backup_tag in _BACKUP_TAGS.items()
+        if backup_tag in run.tags
+    }
 
 
 def fail_run_without_retry(instance: dg.DagsterInstance, run: dg.DagsterRun, message: str) -> None:
     """End a run as failed because of a decision, without an exception. Dagster does not start it again."""
     instance.add_run_tags(run.run_id, build_no_retry_tags(run, MAX_RETRIES_TAG, "0"))
     current = instance.get_run_by_id(run.run_id)
-    error = SerializableErrorInfo(message, [], _REFUSED)
+    error = SerializableErrorInfo(message, [], _REFUSAL_ERROR_NAME)
     data = JobFailureData(error=error, failure_reason=RunFailureReason.RUN_EXCEPTION)
     instance.report_run_failed(current or run, message, data)
 
@@ -229,21 +241,21 @@ def list_oldest_runs(
 
 
 def list_in_progress_run_ids(
-    instance: dg.DagsterInstance, released: Mapping[str, str], limit: int
+    instance: dg.DagsterInstance, released_tags: Mapping[str, str], limit: int
 ) -> list[str]:
     """Ids of the runs that have left the queue and have not ended, and of the queued runs with these tags."""
-    beyond = [status for status in OPEN if status != dg.DagsterRunStatus.QUEUED]
-    started = instance.get_run_ids(dg.RunsFilter(statuses=beyond), limit=limit)
-    leaving = dg.RunsFilter(statuses=[dg.DagsterRunStatus.QUEUED], tags=dict(released))
-    return [*started, *instance.get_run_ids(leaving, limit=limit)]
+    dequeued_statuses = [status for status in ACTIVE_STATUSES if status != dg.DagsterRunStatus.QUEUED]
+    started = instance.get_run_ids(dg.RunsFilter(statuses=dequeued_statuses), limit=limit)
+    released_filter = dg.RunsFilter(statuses=[dg.DagsterRunStatus.QUEUED], tags=dict(released_tags))
+    return [*started, *instance.get_run_ids(released_filter, limit=limit)]
 
 
 def find_finished_runs(instance: dg.DagsterInstance, run_ids: Iterable[str]) -> list[dg.DagsterRun]:
     """The given runs that have ended. Runs that this instance does not know are left out."""
-    wanted = list(run_ids)
-    if not wanted:
+    selected = list(run_ids)
+    if not selected:
         return []
-    filters = dg.RunsFilter(run_ids=wanted, statuses=list(_OVER))
+    filters = dg.RunsFilter(run_ids=selected, statuses=list(_FINISHED_STATUSES))
     return list(instance.get_runs(filters))
 
 
@@ -283,9 +295,9 @@ def _add_zero_tag_limit(
 
 def iter_plan_outputs(plan: ExecutionPlanSnapshot) -> Iterator[tuple[str, dg.AssetKey]]:
     """Yield each asset that a run's steps output: the step's outermost node, and the asset's key."""
-    wanted = frozenset(plan.step_keys_to_execute)
+    selected = frozenset(plan.step_keys_to_execute)
     for step in plan.steps:
-        if wanted and step.key not in wanted:
+        if selected and step.key not in selected:
             continue
         for output in step.outputs:
             key = output.properties.asset_key if output.properties is not None else None

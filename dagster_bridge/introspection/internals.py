@@ -40,17 +40,17 @@ from dagster._core.storage.mem_io_manager import InMemoryIOManager
 from dagster._core.storage.upath_io_manager import UPathIOManager
 
 from comity.dagster_bridge.introspection.version_check import (
-    ATTACHED,
+    CAPTURE_STEP_EXCEPTION,
+    CREATE_REPOSITORY,
     DBT_VERSION,
-    FAILING,
-    IN_CHILD,
-    LOADING,
-    MAPPING,
-    PASSING,
-    REPORTING,
-    RESOLVING,
-    SAYING,
-    STORING,
+    EXECUTE_IN_CHILD,
+    FETCH_INPUT_VERSIONS,
+    LOAD_INPUT,
+    LOG_EVENT,
+    LOG_MATERIALIZATION,
+    METADATA_ACCUMULATOR,
+    STORE_OUTPUT,
+    TYPE_CHECK_OUTPUT,
 )
 from comity.protocol.errors import ConfigError
 
@@ -71,7 +71,7 @@ ErrorRedactor: TypeAlias = contextlib.AbstractContextManager[None]
 NODES_MAX: Final = 100_000
 """Ops and graphs of one code location, nested ones included. A definition that contains itself ends here."""
 
-_GATE_MARK: Final = "__comity_gate__"
+_GATE_ATTRIBUTE: Final = "__comity_gate__"
 
 
 class ComputeGate(Protocol):
@@ -154,7 +154,7 @@ def get_current_step() -> StepExecutionContext | None:
 def is_step_process() -> bool:
     """Whether Dagster's default executor has started this process for one step. If in doubt, it has not."""
     functions = (frame.f_code.co_name for frame, _ in traceback.walk_stack(inspect.currentframe()))
-    return IN_CHILD in functions
+    return EXECUTE_IN_CHILD in functions
 
 
 def read_dotenv_variables(folder: Path) -> dict[str, str]:
@@ -185,10 +185,10 @@ def build_check_evaluation(
         dagster.DagsterInvariantViolationError: the result belongs to no check of this step's definition.
     """
     specs = _get_check_specs(context)
-    named: dict[dg.AssetKey, set[str]] = {}
+    check_names_by_asset: dict[dg.AssetKey, set[str]] = {}
     for key in specs:
-        named.setdefault(key.asset_key, set()).add(key.name)
-    check = result.resolve_target_check_key(named)
+        check_names_by_asset.setdefault(key.asset_key, set()).add(key.name)
+    check = result.resolve_target_check_key(check_names_by_asset)
     return dg.AssetCheckEvaluation(check.asset_key, check.name, result.passed, severity=result.severity)
 
 
@@ -209,11 +209,11 @@ def drop_asset_metadata(context: StepExecutionContext) -> list[str]:
 
     Dagster merges the metadata that were added to outputs into each output.
     """
-    accumulator = getattr(context, ATTACHED)
+    accumulator = getattr(context, METADATA_ACCUMULATOR)
     entries: Mapping[Any, Mapping[str, object]] = accumulator.per_output_metadata
-    of_outputs = {handle: added for handle, added in entries.items() if not hasattr(handle, "asset_key")}
-    setattr(context, ATTACHED, type(accumulator)(per_output_metadata=of_outputs))
-    return [key for handle, added in entries.items() if handle not in of_outputs for key in added]
+    output_entries = {handle: added for handle, added in entries.items() if not hasattr(handle, "asset_key")}
+    setattr(context, METADATA_ACCUMULATOR, type(accumulator)(per_output_metadata=output_entries))
+    return [key for handle, added in entries.items() if handle not in output_entries for key in added]
 
 
 @contextlib.contextmanager
@@ -222,7 +222,7 @@ def _expose_metadata_to_manager(
 ) -> Generator[None]:
     """Give an IO manager the metadata of an output, and keep them out of the event log if it repeats them."""
     untyped: Any = context
-    plain = untyped.get_output_context
+    original = untyped.get_output_context
 
     def is_repeated(key: str, value: Any) -> bool:
         # Equal numbers under another key are chance, and the bridge says its own entries by itself.
@@ -232,12 +232,12 @@ def _expose_metadata_to_manager(
         )
 
     def get_output_context(handle: Any, _: object = None) -> Any:
-        storing = plain(handle, metadata)
-        consume = storing.consume_logged_metadata
-        storing.consume_logged_metadata = lambda: {
+        output_context = original(handle, metadata)
+        consume = output_context.consume_logged_metadata
+        output_context.consume_logged_metadata = lambda: {
             k: value for k, value in consume().items() if not is_repeated(k, value)
         }
-        return storing
+        return output_context
 
     untyped.get_output_context = get_output_context
     try:
@@ -247,17 +247,19 @@ def _expose_metadata_to_manager(
 
 
 @contextlib.contextmanager
-def _redact_io_manager_errors(context: StepExecutionContext, shield: ErrorRedactor | None) -> Generator[None]:
+def _redact_io_manager_errors(
+    context: StepExecutionContext, redactor: ErrorRedactor | None
+) -> Generator[None]:
     """Let a step's IO manager handle one output within a shield, before Dagster sees its errors."""
-    if shield is None:
+    if redactor is None:
         yield
         return
     untyped: Any = context
-    plain = untyped.get_io_manager
+    original = untyped.get_io_manager
 
-    def handle_output(handle: Any, storing: dg.OutputContext, value: object) -> Iterator[Any]:
-        with shield:
-            events = plain(handle).handle_output(storing, value)
+    def handle_output(handle: Any, output_context: dg.OutputContext, value: object) -> Iterator[Any]:
+        with redactor:
+            events = original(handle).handle_output(output_context, value)
             yield from events if inspect.isgenerator(events) else filter(None, [events])
 
     def get_redacting_manager(handle: Any) -> object:
@@ -287,16 +289,18 @@ def add_partition_metadata(
 
     Dagster's own `add_asset_metadata` does the same, but lists all partitions of the run again for each of them.
     """
-    accumulator = getattr(context, ATTACHED)
+    accumulator = getattr(context, METADATA_ACCUMULATOR)
     for partition, metadata in by_partition.items():
         accumulator = accumulator.with_additional_asset_metadata(key, partition or None, metadata)
-    setattr(context, ATTACHED, accumulator)
+    setattr(context, METADATA_ACCUMULATOR, accumulator)
 
 
-def has_custom_type_check(kind: dg.DagsterType) -> bool:
+def has_custom_type_check(dagster_type: dg.DagsterType) -> bool:
     """Whether a type has a custom check function. Such a function's text about a value goes to the event log."""
-    is_custom = type(kind) is dg.DagsterType or not type(kind).__module__.startswith("dagster.")
-    return is_custom or any(has_custom_type_check(inner) for inner in kind.inner_types)
+    is_custom = type(dagster_type) is dg.DagsterType or not type(dagster_type).__module__.startswith(
+        "dagster."
+    )
+    return is_custom or any(has_custom_type_check(inner) for inner in dagster_type.inner_types)
 
 
 def get_op_function(op: dg.OpDefinition) -> Callable[..., Any]:
@@ -306,7 +310,7 @@ def get_op_function(op: dg.OpDefinition) -> Callable[..., Any]:
 
 
 def get_op_gate(op: dg.OpDefinition) -> ComputeGate | None:
-    return cast("ComputeGate | None", getattr(get_op_function(op), _GATE_MARK, None))
+    return cast("ComputeGate | None", getattr(get_op_function(op), _GATE_ATTRIBUTE, None))
 
 
 def is_run_scoped_manager(manager: object) -> bool:
@@ -398,29 +402,29 @@ def install_gate(op: dg.OpDefinition, gate: ComputeGate) -> None:
 
 
 def remove_gate(op: dg.OpDefinition) -> None:
-    """Give an op the function back that it had before `place_gate`, if it has a gate."""
+    """Give an op the function back that it had before `install_gate`, if it has a gate."""
     if get_op_gate(op) is None:
         return
     function: Any = op.compute_fn
     decorated = isinstance(function, DecoratedOpFunction)
     gated: Any = get_op_function(op)
-    before: Any = function._replace(decorated_fn=gated.__wrapped__) if decorated else gated.__wrapped__
-    op._compute_fn = before  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    original: Any = function._replace(decorated_fn=gated.__wrapped__) if decorated else gated.__wrapped__
+    op._compute_fn = original  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 def patch_function(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
     """Put the decorated function around one of Dagster's, once per process. It gets Dagster's function first."""
 
-    def apply_patch(governed: Callable[..., Any]) -> None:
-        before: Any = getattr(owner, name)
-        if hasattr(before, _GATE_MARK):
+    def apply_patch(wrapper: Callable[..., Any]) -> None:
+        original: Any = getattr(owner, name)
+        if hasattr(original, _GATE_ATTRIBUTE):
             return
 
-        @functools.wraps(before)
+        @functools.wraps(original)
         def call_wrapper(*args: Any, **others: Any) -> Any:
-            return governed(before, *args, **others)
+            return wrapper(original, *args, **others)
 
-        setattr(call_wrapper, _GATE_MARK, True)
+        setattr(call_wrapper, _GATE_ATTRIBUTE, True)
         setattr(owner, name, call_wrapper)
 
     return apply_patch
@@ -433,23 +437,23 @@ def install_step_hooks(stores: StorageHooks) -> None:
     input in one place, and stores every output in one place. Steps without a gate are not looked at.
     """
 
-    @patch_function(plan_inputs, LOADING)
+    @patch_function(plan_inputs, LOAD_INPUT)
     def load_input(load: Any, manager: Any, context: dg.InputContext) -> Any:
         gate = get_op_gate(context.step_context.op_def)
         return load(manager if gate is None else _GatedManager(stores, gate, manager), context)
 
-    @patch_function(execute_step, PASSING)
+    @patch_function(execute_step, TYPE_CHECK_OUTPUT)
     def forward_output(pass_on: Any, context: StepExecutionContext, output: Any) -> Iterator[Any]:
         gate = get_op_gate(context.op_def)
-        bare = output if gate is None else stores.redact_for_log(gate, context, output)
+        redacted = output if gate is None else stores.redact_for_log(gate, context, output)
         with (
             contextlib.nullcontext()
-            if bare is output
+            if redacted is output
             else _expose_metadata_to_manager(context, output.metadata)
         ):
-            yield from pass_on(context, bare)
+            yield from pass_on(context, redacted)
 
-    @patch_function(execute_step, STORING)
+    @patch_function(execute_step, STORE_OUTPUT)
     def store_output(
         store: Any, context: StepExecutionContext, handle: Any, output: dg.Output[Any]
     ) -> Iterator[Any]:
@@ -457,7 +461,7 @@ def install_step_hooks(stores: StorageHooks) -> None:
         untyped: Any = context
         try:
             if gate is not None and stores.should_bypass_io_manager(context, output):
-                yield from getattr(execute_step, SAYING)(
+                yield from getattr(execute_step, LOG_MATERIALIZATION)(
                     step_context=context,
                     output_context=untyped.get_output_context(handle, output.metadata),
                     output=output,
@@ -471,7 +475,7 @@ def install_step_hooks(stores: StorageHooks) -> None:
         finally:
             stores.on_output_finished(context)
 
-    @patch_function(execute_step, SAYING)
+    @patch_function(execute_step, LOG_MATERIALIZATION)
     def log_materialization(
         say: Any, *, step_context: Any, output_context: Any, output: Any, **others: Any
     ) -> Iterator[Any]:
@@ -480,7 +484,7 @@ def install_step_hooks(stores: StorageHooks) -> None:
             stores.on_output_stored(gate, output_context, output)
         yield from say(step_context=step_context, output_context=output_context, output=output, **others)
 
-    @patch_function(dg.OpExecutionContext, REPORTING)
+    @patch_function(dg.OpExecutionContext, LOG_EVENT)
     def report_event(report: Any, reporting: dg.OpExecutionContext, event: Any) -> None:
         context = reporting.get_step_execution_context()
         gate = get_op_gate(context.op_def)
@@ -488,7 +492,7 @@ def install_step_hooks(stores: StorageHooks) -> None:
             gate = gate or _get_observation_gate(context.op_def)
         report(reporting, event if gate is None else gate.filter_event(context, event))
 
-    @patch_function(StepExecutionContext, FAILING)
+    @patch_function(StepExecutionContext, CAPTURE_STEP_EXCEPTION)
     def capture_failure(fail: Any, context: StepExecutionContext, exception: BaseException) -> None:
         gate = get_op_gate(context.op_def)
         if gate is not None:
@@ -501,7 +505,7 @@ def install_step_hooks(stores: StorageHooks) -> None:
 def install_mapping_hook() -> None:
     """Let a step's gate check the partition mappings before Dagster applies them."""
 
-    @patch_function(StepExecutionContext, MAPPING)
+    @patch_function(StepExecutionContext, FETCH_INPUT_VERSIONS)
     def map_inputs(map_inputs: Any, context: StepExecutionContext) -> None:
         if (gate := get_op_gate(context.op_def)) is not None:
             gate.check_mappings(context)
@@ -512,7 +516,7 @@ def install_asset_filter(select: Callable[[Sequence[Any]], Sequence[Any]]) -> No
     """Filter the assets of a code location when Dagster resolves its definitions."""
     from dagster._core.definitions import definitions_class
 
-    @patch_function(definitions_class, RESOLVING)
+    @patch_function(definitions_class, CREATE_REPOSITORY)
     def resolve(resolve: Any, *, assets: Any = None, **others: Any) -> Any:
         return resolve(assets=select(list(assets or ())), **others)
 
@@ -526,14 +530,14 @@ def install_dbt_hook() -> None:
     from packaging.version import Version
 
     run: Any = DbtCliInvocation.run
-    if hasattr(run, _GATE_MARK):
+    if hasattr(run, _GATE_ATTRIBUTE):
         return
 
     @functools.wraps(run.__func__)
     def run_governed_command(cls: Any, args: Sequence[str], **others: Any) -> Any:
         return run.__func__(cls, _rewrite_dbt_command(args), **others)
 
-    setattr(run_governed_command, _GATE_MARK, True)
+    setattr(run_governed_command, _GATE_ATTRIBUTE, True)
     invocation: Any = DbtCliInvocation
     replaced: Any = run_governed_command
     invocation.run = classmethod(replaced)
@@ -572,7 +576,7 @@ class _GatedManager:
 
 def install_observation_gate(source: dg.SourceAsset, gate: ComputeGate) -> None:
     """Put a gate before the function that observes a source asset."""
-    if source.observe_fn is not None and not hasattr(source.observe_fn, _GATE_MARK):
+    if source.observe_fn is not None and not hasattr(source.observe_fn, _GATE_ATTRIBUTE):
         source.observe_fn = _wrap_with_gate(source.observe_fn, gate)
 
 
@@ -582,7 +586,7 @@ def _get_observation_gate(op: dg.OpDefinition) -> ComputeGate | None:
     if getattr(function, "__module__", "") != dg.SourceAsset.__module__:
         return None
     enclosed = inspect.getclosurevars(function).nonlocals
-    return cast("ComputeGate | None", getattr(enclosed.get("observe_fn"), _GATE_MARK, None))
+    return cast("ComputeGate | None", getattr(enclosed.get("observe_fn"), _GATE_ATTRIBUTE, None))
 
 
 def _wrap_raw_compute_function(function: Callable[..., Any], gate: ComputeGate) -> Callable[..., Any]:
@@ -590,23 +594,23 @@ def _wrap_raw_compute_function(function: Callable[..., Any], gate: ComputeGate) 
 
     @functools.wraps(function)
     def run_gated_compute(context: Any, inputs: Any) -> Any:
-        watch = gate.enter()
+        inspector = gate.enter()
         results = function(context, inputs)
-        if watch is None or results is None:
+        if inspector is None or results is None:
             return results
         return (
-            _inspect_async_results(results, watch)
+            _inspect_async_results(results, inspector)
             if inspect.isasyncgen(results)
-            else _inspect_results(results, watch)
+            else _inspect_results(results, inspector)
         )
 
-    setattr(run_gated_compute, _GATE_MARK, gate)
+    setattr(run_gated_compute, _GATE_ATTRIBUTE, gate)
     return run_gated_compute
 
 
 def _wrap_with_gate(function: Callable[..., Any], gate: ComputeGate) -> Callable[..., Any]:
     governed = _build_matching_wrapper(function, gate)
-    setattr(governed, _GATE_MARK, gate)
+    setattr(governed, _GATE_ATTRIBUTE, gate)
     return governed
 
 
@@ -615,55 +619,57 @@ def _build_matching_wrapper(function: Callable[..., Any], gate: ComputeGate) -> 
 
         @functools.wraps(function)
         async def run_gated_async_generator(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-            watch = gate.enter()
+            inspector = gate.enter()
             async for result in function(*args, **kwargs):
-                yield result if watch is None else watch.inspect_result(result)
+                yield result if inspector is None else inspector.inspect_result(result)
 
         return run_gated_async_generator
     if inspect.iscoroutinefunction(function):
 
         @functools.wraps(function)
         async def run_gated_coroutine(*args: Any, **kwargs: Any) -> Any:
-            watch = gate.enter()
-            return _inspect_return_value(await function(*args, **kwargs), watch)
+            inspector = gate.enter()
+            return _inspect_return_value(await function(*args, **kwargs), inspector)
 
         return run_gated_coroutine
     if inspect.isgeneratorfunction(function):
 
         @functools.wraps(function)
         def run_gated_generator(*args: Any, **kwargs: Any) -> Iterator[Any]:
-            watch = gate.enter()
+            inspector = gate.enter()
             results = function(*args, **kwargs)
-            yield from results if watch is None else _inspect_results(results, watch)
+            yield from results if inspector is None else _inspect_results(results, inspector)
 
         return run_gated_generator
 
     @functools.wraps(function)
     def run_gated_function(*args: Any, **kwargs: Any) -> Any:
-        watch = gate.enter()
+        inspector = gate.enter()
         result = function(*args, **kwargs)
-        if watch is not None and inspect.isgenerator(result):
-            return _inspect_results(result, watch)
-        return _inspect_return_value(result, watch)
+        if inspector is not None and inspect.isgenerator(result):
+            return _inspect_results(result, inspector)
+        return _inspect_return_value(result, inspector)
 
     return run_gated_function
 
 
-def _inspect_return_value(result: object, watch: ResultInspector | None) -> object:
+def _inspect_return_value(result: object, inspector: ResultInspector | None) -> object:
     """Pass the return value of a function to the watch, and return what Dagster may see of it."""
-    if watch is None:
+    if inspector is None:
         return result
     # Dagster's own results are named tuples. Only a plain tuple stands for several outputs.
     if type(result) is tuple:
-        return tuple(watch.inspect_result(output) for output in cast("tuple[object, ...]", result))
-    return watch.inspect_result(result)
+        return tuple(inspector.inspect_result(output) for output in cast("tuple[object, ...]", result))
+    return inspector.inspect_result(result)
 
 
-def _inspect_results(results: Iterable[Any], watch: ResultInspector) -> Iterator[Any]:
+def _inspect_results(results: Iterable[Any], inspector: ResultInspector) -> Iterator[Any]:
     for result in results:
-        yield watch.inspect_result(result)
+        yield inspector.inspect_result(result)
 
 
-async def _inspect_async_results(results: AsyncIterator[Any], watch: ResultInspector) -> AsyncIterator[Any]:
+async def _inspect_async_results(
+    results: AsyncIterator[Any], inspector: ResultInspector
+) -> AsyncIterator[Any]:
     async for result in results:
-        yield watch.inspect_result(result)
+        yield inspector.inspect_result(result)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _DELTA: Final = "DeltaLakeDbClient"
 _ICEBERG: Final = "IcebergDbClient"
 _POLARS: Final = "PolarsDeltaIOManager"
-_REBUILD: Final = {
+_REBUILD_METADATA: Final = {
     _DELTA: '{"mode": "overwrite", "overwrite_schema": True}',
     _POLARS: '{"mode": "overwrite", "delta_write_options": {"schema_mode": "overwrite"}}',
     _ICEBERG: '{"write_mode": "overwrite"}',
@@ -38,7 +38,9 @@ def get_lake_manager_kind(manager: Any) -> str:
         if is_database_manager(manager)
         else manager
     )
-    return next((base.__name__ for base in writer.__class__.__mro__ if base.__name__ in _REBUILD), "")
+    return next(
+        (base.__name__ for base in writer.__class__.__mro__ if base.__name__ in _REBUILD_METADATA), ""
+    )
 
 
 def open_lake_snapshot(manager: Any, context: Any, partition: str) -> LakeSnapshot | None:
@@ -49,25 +51,25 @@ def open_lake_snapshot(manager: Any, context: Any, partition: str) -> LakeSnapsh
     from comity.steps.lakes.iceberg import load_iceberg_snapshot
 
     is_input = isinstance(context, dg.InputContext)
-    loading: Any = (
+    load_context: Any = (
         narrow_context_to_partition(context, partition)
         if is_input
         else build_readback_context(context, None, partition)
     )
-    where = _build_partition_filter(manager, loading, partition)
+    partition_filter = _build_partition_filter(manager, load_context, partition)
     if kind == _POLARS:
-        path = (get_partition_paths(manager, loading) or {})[partition]
+        path = (get_partition_paths(manager, load_context) or {})[partition]
         # A reader can ask for an earlier version, which may hold withheld values.
         version = (context.definition_metadata or {}).get("version") if is_input else None
         version = manager.version if is_input and version is None else version
         return load_delta_snapshot(
-            str(path), manager.storage_options, where, None if version is None else int(version)
+            str(path), manager.storage_options, partition_filter, None if version is None else int(version)
         )
-    table = manager._get_table_slice(loading, loading.upstream_output)
-    with manager._db_client.connect(loading, table) as connection:
+    table = manager._get_table_slice(load_context, load_context.upstream_output)
+    with manager._db_client.connect(load_context, table) as connection:
         if kind == _ICEBERG:
-            return load_iceberg_snapshot(connection, f"{table.schema}.{table.table}", where)
-        return load_delta_snapshot(connection.table_uri, connection.storage_options, where)
+            return load_iceberg_snapshot(connection, f"{table.schema}.{table.table}", partition_filter)
+        return load_delta_snapshot(connection.table_uri, connection.storage_options, partition_filter)
 
 
 def get_output_partition_filter(manager: Any, context: Any, partition: str) -> PartitionSelector:
@@ -75,13 +77,17 @@ def get_output_partition_filter(manager: Any, context: Any, partition: str) -> P
     return _build_partition_filter(manager, build_readback_context(context, None, partition), partition)
 
 
-def _build_partition_filter(manager: Any, loading: Any, partition: str) -> PartitionSelector:
+def _build_partition_filter(manager: Any, load_context: Any, partition: str) -> PartitionSelector:
     if get_lake_manager_kind(manager) == _POLARS:
-        is_shared = partition and _to_dict(loading.upstream_output.definition_metadata).get("partition_by")
-        return (
-            {name: keys[0] for name, _, keys in manager.get_partition_filters(loading)} if is_shared else {}
+        is_shared = partition and _to_dict(load_context.upstream_output.definition_metadata).get(
+            "partition_by"
         )
-    table = manager._get_table_slice(loading, loading.upstream_output)
+        return (
+            {name: keys[0] for name, _, keys in manager.get_partition_filters(load_context)}
+            if is_shared
+            else {}
+        )
+    table = manager._get_table_slice(load_context, load_context.upstream_output)
     return {
         part.partition_expr: _get_key_or_time_window(part.partitions)
         for part in table.partition_dimensions or ()
@@ -95,28 +101,37 @@ def _get_key_or_time_window(keys: Any) -> Any:
 
 def get_lake_write_mode(manager: Any, context: Any) -> WriteMode:
     """The way in which an IO manager for lake tables will write an output."""
-    from comity.steps.lakes.writing import DROP_FIRST, WriteMode
+    from comity.steps.lakes.writing import DROP_TABLE_ADVICE, WriteMode
 
     kind = get_lake_manager_kind(manager)
-    early, config = _to_dict(context.definition_metadata), _to_dict(context.resource_config)
+    definition_metadata, config = _to_dict(context.definition_metadata), _to_dict(context.resource_config)
     partition_setting = "partition_by" if kind == _POLARS else "partition_expr"
-    by = early.get(partition_setting) if context.has_asset_partitions else None
-    columns: Any = [by] if isinstance(by, str) else list(_to_dict(by).values())
+    partition_columns = definition_metadata.get(partition_setting) if context.has_asset_partitions else None
+    columns: Any = (
+        [partition_columns]
+        if isinstance(partition_columns, str)
+        else list(_to_dict(partition_columns).values())
+    )
     keys: Any = ()
     if kind == _ICEBERG:
-        late = _to_dict(context.output_metadata)
-        mode, new_schema = _unwrap_value(late.get("write_mode") or early.get("write_mode")), False
+        output_metadata = _to_dict(context.output_metadata)
+        mode, new_schema = (
+            _unwrap_value(output_metadata.get("write_mode") or definition_metadata.get("write_mode")),
+            False,
+        )
         for options in (
-            _to_dict(source.get("upsert_options")) for source in (early, late) if mode == "upsert"
+            _to_dict(source.get("upsert_options"))
+            for source in (definition_metadata, output_metadata)
+            if mode == "upsert"
         ):
             keys = options.get("join_cols", keys)
     elif kind == _DELTA:
-        mode = _unwrap_value(early.get("mode") or config.get("mode"))
-        new_schema = bool(early.get("overwrite_schema") or config.get("overwrite_schema"))
+        mode = _unwrap_value(definition_metadata.get("mode") or config.get("mode"))
+        new_schema = bool(definition_metadata.get("overwrite_schema") or config.get("overwrite_schema"))
     else:
         mode, options = (
-            _unwrap_value(early.get("mode") or manager.mode),
-            _to_dict(early.get("delta_write_options")),
+            _unwrap_value(definition_metadata.get("mode") or manager.mode),
+            _to_dict(definition_metadata.get("delta_write_options")),
         )
         new_schema = (
             _unwrap_value(getattr(manager, "schema_mode", None) or options.get("schema_mode")) == "overwrite"
@@ -127,9 +142,9 @@ def get_lake_write_mode(manager: Any, context: Any) -> WriteMode:
     replaces_schema = new_schema and not keeps_rows and not columns
     rebuild = (
         "To rebuild the table without its existing rows, materialize it once with the metadata"
-        f" {_REBUILD[kind]}."
+        f" {_REBUILD_METADATA[kind]}."
     )
-    retype = DROP_FIRST if kind == _ICEBERG or columns else rebuild
+    retype = DROP_TABLE_ADVICE if kind == _ICEBERG or columns else rebuild
     return WriteMode(rebuild, retype, keeps_rows, replaces_schema, tuple(keys), tuple(columns))
 
 

@@ -28,7 +28,7 @@ from comity.dagster_bridge.introspection.instance import (
 from comity.dagster_bridge.introspection.internals import partition_loading_context
 from comity.dagster_bridge.introspection.partner_mappings import require_safe_mappings
 from comity.dagster_bridge.introspection.reversibility import ReversibilityByAsset
-from comity.node.client import LAUNCHED_LATER_MAX, LAUNCHED_STEPS_MAX, InputSpec, LaunchStepSpec, OutputSpec
+from comity.node.client import LAUNCH_LATER_STEPS_MAX, LAUNCH_STEPS_MAX, InputSpec, LaunchStepSpec, OutputSpec
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetPartitionKey
 
@@ -47,12 +47,12 @@ class PlannedStep:
     keys: Mapping[str, dg.AssetKey]
     outputs: tuple[OutputSpec, ...]
     inputs: tuple[InputSpec, ...]
-    inside: frozenset[AssetPartitionKey] = frozenset()
-    outside: tuple[InputSpec, ...] = ()
+    in_run_inputs: frozenset[AssetPartitionKey] = frozenset()
+    external_inputs: tuple[InputSpec, ...] = ()
     """The inputs, with those that the run itself makes replaced by what these are made of."""
-    together: bool = False
+    is_indivisible: bool = False
     """Whether Dagster makes its assets only together: one function without `can_subset`, or one graph."""
-    awaits_answers: bool = False
+    depends_on_pooled_query: bool = False
     """Whether it pools answers, or reads what the run pools. Only its step can know the owners of its inputs."""
 
     @property
@@ -61,11 +61,13 @@ class PlannedStep:
 
     def to_launched_step(self, purpose: str) -> LaunchStepSpec:
         """The unit as it is asked for. `purpose` is that of its assets, if they name one."""
-        return LaunchStepSpec(self.name, list(self.outputs), list(self.inputs), self.together, purpose)
+        return LaunchStepSpec(self.name, list(self.outputs), list(self.inputs), self.is_indivisible, purpose)
 
     def to_dry_run_step(self, purpose: str) -> LaunchStepSpec:
         """The unit as a dry run can judge it before its inputs exist: with `outside` as its inputs."""
-        return LaunchStepSpec(self.name, list(self.outputs), list(self.outside), self.together, purpose)
+        return LaunchStepSpec(
+            self.name, list(self.outputs), list(self.external_inputs), self.is_indivisible, purpose
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,28 +75,28 @@ class LaunchFacts:
     """The units of a run. Each unit comes after the units that make its inputs."""
 
     graph: AssetGraph
-    units: tuple[PlannedStep, ...]
+    steps: tuple[PlannedStep, ...]
     partitions: tuple[str, ...]
-    origins: frozenset[str]
+    upstream_assets: frozenset[str]
     """Every asset that the outputs of the run come from, however far up."""
 
     @property
     def output_assets(self) -> frozenset[str]:
-        return frozenset(name for unit in self.units for name in unit.keys)
+        return frozenset(name for step in self.steps for name in step.keys)
 
     @property
     def _predictable_steps(self) -> Iterable[PlannedStep]:
-        return (unit for unit in self.units if not unit.awaits_answers)
+        return (step for step in self.steps if not step.depends_on_pooled_query)
 
     @property
     def ready_steps(self) -> tuple[PlannedStep, ...]:
-        """The units whose inputs all exist, up to `LAUNCHED_STEPS_MAX`. The other units ask when they begin."""
-        return tuple(unit for unit in self._predictable_steps if not unit.inside)[:LAUNCHED_STEPS_MAX]
+        """The units whose inputs all exist, up to `LAUNCH_STEPS_MAX`. The other units ask when they begin."""
+        return tuple(step for step in self._predictable_steps if not step.in_run_inputs)[:LAUNCH_STEPS_MAX]
 
     @property
     def dependent_steps(self) -> tuple[PlannedStep, ...]:
-        """The units that read assets which the run itself makes, up to `LAUNCHED_LATER_MAX`."""
-        return tuple(unit for unit in self._predictable_steps if unit.inside)[:LAUNCHED_LATER_MAX]
+        """The units that read assets which the run itself makes, up to `LAUNCH_LATER_STEPS_MAX`."""
+        return tuple(step for step in self._predictable_steps if step.in_run_inputs)[:LAUNCH_LATER_STEPS_MAX]
 
 
 def read_launch_facts(
@@ -102,7 +104,7 @@ def read_launch_facts(
     graph: AssetGraph,
     instance: dg.DagsterInstance,
     stores: ReversibilityByAsset,
-    unseen: Collection[str],
+    unchecked_assets: Collection[str],
     pooled: Collection[str] = (),
 ) -> LaunchFacts | None:
     """The facts of a run that makes assets; None for any other. `GateFacts` explains the last three parameters.
@@ -111,25 +113,27 @@ def read_launch_facts(
         ConfigError: a partition does not exist, a partner's asset has no name, or there are more partitions than one
             intent can hold.
     """
-    by_unit = _group_assets_by_step(run, graph, instance)
-    if not by_unit:
+    by_step = _group_assets_by_step(run, graph, instance)
+    if not by_step:
         return None
-    all_keys = {key for keys in by_unit.values() for key in keys}
+    all_keys = {key for keys in by_step.values() for key in keys}
     partitions = _read_run_partitions(run, instance, find_partitions_definition(graph, all_keys))
-    units = [
-        _build_planned_step(name, keys, graph, instance, partitions, stores, unseen)
-        for name, keys in sorted(by_unit.items())
+    steps = [
+        _build_planned_step(name, keys, graph, instance, partitions, stores, unchecked_assets)
+        for name, keys in sorted(by_step.items())
     ]
-    units = [replace(unit, awaits_answers=all(name in pooled for name in unit.keys)) for unit in units]
+    steps = [
+        replace(step, depends_on_pooled_query=all(name in pooled for name in step.keys)) for step in steps
+    ]
     return LaunchFacts(
-        graph, _sort_topologically(units), partitions, collect_output_and_upstream_ids(graph, all_keys)[1]
+        graph, _sort_topologically(steps), partitions, collect_output_and_upstream_ids(graph, all_keys)[1]
     )
 
 
 def collect_run_asset_ids(
     run: dg.DagsterRun, graph: AssetGraph, instance: dg.DagsterInstance
 ) -> tuple[frozenset[str], frozenset[str]]:
-    """As `names_concerned`, for a run."""
+    """As `collect_output_and_upstream_ids`, for a run."""
     return collect_output_and_upstream_ids(
         graph, {key for keys in _group_assets_by_step(run, graph, instance).values() for key in keys}
     )
@@ -142,12 +146,12 @@ def _group_assets_by_step(
     if run.execution_plan_snapshot_id is None:
         return {}
     plan = instance.get_execution_plan_snapshot(run.execution_plan_snapshot_id)
-    by_unit: dict[str, set[dg.AssetKey]] = {}
-    for unit, key in iter_plan_outputs(plan):
-        wanted = run.asset_selection is None or key in run.asset_selection
-        if wanted and graph.has(key) and graph.get(key).is_materializable:
-            by_unit.setdefault(unit, set()).add(key)
-    return by_unit
+    by_step: dict[str, set[dg.AssetKey]] = {}
+    for step, key in iter_plan_outputs(plan):
+        is_selected = run.asset_selection is None or key in run.asset_selection
+        if is_selected and graph.has(key) and graph.get(key).is_materializable:
+            by_step.setdefault(step, set()).add(key)
+    return by_step
 
 
 def _build_planned_step(
@@ -157,24 +161,26 @@ def _build_planned_step(
     instance: dg.DagsterInstance,
     partitions: tuple[str, ...],
     stores: ReversibilityByAsset,
-    unseen: Collection[str],
+    unchecked_assets: Collection[str],
 ) -> PlannedStep:
-    where = f"step {name}"
+    step_label = f"step {name}"
     ordered = tuple(sorted(keys, key=lambda key: tuple(key.path)))
-    outputs = tuple(iter_output_specs(where, graph, ordered, partitions, stores, unseen))
+    outputs = tuple(iter_output_specs(step_label, graph, ordered, partitions, stores, unchecked_assets))
     try:
-        inputs = build_input_specs(where, graph, instance, ordered, find_input_keys(graph, keys), partitions)
+        inputs = build_input_specs(
+            step_label, graph, instance, ordered, find_input_keys(graph, keys), partitions
+        )
     except Exception:
         # Explain Dagster's error. Otherwise the check is left to the step, because this graph may list outdated keys.
         require_safe_mappings(graph, ordered, ())
         raise
-    together = any(len(graph.get(key).execution_set_asset_keys) > 1 for key in ordered)
+    is_indivisible = any(len(graph.get(key).execution_set_asset_keys) > 1 for key in ordered)
     return PlannedStep(
         name,
         {get_asset_id_from_graph(graph, key): key for key in ordered},
         outputs,
         inputs,
-        together=together,
+        is_indivisible=is_indivisible,
     )
 
 
@@ -203,40 +209,54 @@ def _read_run_partitions(
         return tuple(map(str, definition.get_partition_keys_in_range(dg.PartitionKeyRange(first, last))))
 
 
-def _sort_topologically(units: list[PlannedStep]) -> tuple[PlannedStep, ...]:
+def _sort_topologically(steps: list[PlannedStep]) -> tuple[PlannedStep, ...]:
     """The units with `inside` and `outside` filled in, each after the units that make its inputs."""
-    maker: dict[AssetPartitionKey, PlannedStep] = {
-        slot: unit for unit in units for slot in unit.output_partitions
+    producers: dict[AssetPartitionKey, PlannedStep] = {
+        slot: step for step in steps for slot in step.output_partitions
     }
     done: dict[str, PlannedStep] = {}
-    waiting = list(units)
-    while waiting:
-        ready = [unit for unit in waiting if all(name in done for name in _find_upstream_steps(unit, maker))]
+    remaining = list(steps)
+    while remaining:
+        ready = [
+            step for step in remaining if all(name in done for name in _find_upstream_steps(step, producers))
+        ]
         # Slots cannot form a cycle. If Dagster's partition mapping reports one, the units keep their present order.
-        for unit in ready or waiting:
-            done[unit.name] = _trace_step_inputs(unit, maker, done)
-        waiting = [unit for unit in waiting if unit.name not in done]
+        for step in ready or remaining:
+            done[step.name] = _trace_step_inputs(step, producers, done)
+        remaining = [step for step in remaining if step.name not in done]
     return tuple(done.values())
 
 
-def _find_upstream_steps(unit: PlannedStep, maker: Mapping[AssetPartitionKey, PlannedStep]) -> set[str]:
-    slots = (AssetPartitionKey(read.asset, read.partition) for read in unit.inputs)
-    return {maker[slot].name for slot in slots if slot in maker} - {unit.name}
+def _find_upstream_steps(step: PlannedStep, producers: Mapping[AssetPartitionKey, PlannedStep]) -> set[str]:
+    slots = (AssetPartitionKey(step_input.asset, step_input.partition) for step_input in step.inputs)
+    return {producers[slot].name for slot in slots if slot in producers} - {step.name}
 
 
 def _trace_step_inputs(
-    unit: PlannedStep, maker: Mapping[AssetPartitionKey, PlannedStep], done: Mapping[str, PlannedStep]
+    step: PlannedStep, producers: Mapping[AssetPartitionKey, PlannedStep], done: Mapping[str, PlannedStep]
 ) -> PlannedStep:
-    inside: set[AssetPartitionKey] = set()
-    outside: set[AssetPartitionKey] = set()
-    for unit_input in unit.inputs:
-        slot = AssetPartitionKey(unit_input.asset, unit_input.partition)
-        source = maker.get(slot)
-        if source is None or source.name == unit.name:
-            outside.add(slot)
+    in_run: set[AssetPartitionKey] = set()
+    external: set[AssetPartitionKey] = set()
+    for step_input in step.inputs:
+        slot = AssetPartitionKey(step_input.asset, step_input.partition)
+        source = producers.get(slot)
+        if source is None or source.name == step.name:
+            external.add(slot)
         elif source.name in done:
-            inside.add(slot)
-            outside.update(AssetPartitionKey(far.asset, far.partition) for far in done[source.name].outside)
-    forms = tuple(InputSpec(asset=asset, partition=partition) for asset, partition in sorted(outside))
-    awaits = unit.awaits_answers or any(done[maker[slot].name].awaits_answers for slot in inside)
-    return replace(unit, inside=frozenset(inside), outside=forms, awaits_answers=awaits)
+            in_run.add(slot)
+            external.update(
+                AssetPartitionKey(upstream_input.asset, upstream_input.partition)
+                for upstream_input in done[source.name].external_inputs
+            )
+    external_inputs = tuple(
+        InputSpec(asset=asset, partition=partition) for asset, partition in sorted(external)
+    )
+    depends_on_pool = step.depends_on_pooled_query or any(
+        done[producers[slot].name].depends_on_pooled_query for slot in in_run
+    )
+    return replace(
+        step,
+        in_run_inputs=frozenset(in_run),
+        external_inputs=external_inputs,
+        depends_on_pooled_query=depends_on_pool,
+    )

@@ -16,12 +16,12 @@ import dagster as dg
 from comity.dagster_bridge.introspection.asset_facts import get_asset_id
 from comity.dagster_bridge.introspection.internals import get_op_function, get_op_gate, iter_executable_assets
 
-_FUNCTIONS: Final = WeakValueDictionary[int, Callable[[], Any]]()
+_POOLED_FUNCTIONS: Final = WeakValueDictionary[int, Callable[[], Any]]()
 
 
 def register_pooled_function(function: Callable[[], Any]) -> Callable[[], Any]:
     """Note the function of a pooled asset."""
-    _FUNCTIONS[id(function)] = function
+    _POOLED_FUNCTIONS[id(function)] = function
     return function
 
 
@@ -29,7 +29,7 @@ def is_pooled_op(op: object) -> bool:
     """Whether an op has a gate, and the function of a pooled asset right behind it."""
     if not isinstance(op, dg.OpDefinition) or get_op_gate(op) is None:
         return False
-    return id(getattr(get_op_function(op), "__wrapped__", None)) in _FUNCTIONS
+    return id(getattr(get_op_function(op), "__wrapped__", None)) in _POOLED_FUNCTIONS
 
 
 def iter_pooled_asset_ids(definitions: dg.Definitions) -> Iterator[str]:

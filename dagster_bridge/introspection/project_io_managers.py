@@ -39,17 +39,17 @@ from comity.steps.tables.open_file import AnyPath
 
 _QUERY_METHODS: Final = ("execute", "cursor", "query")
 """In this order: DuckDB and SQLAlchemy, DB-API, BigQuery."""
-_CATALOGUES: Final = (
+_COLUMN_CATALOGS: Final = (
     "information_schema.columns WHERE lower(table_schema) = lower('{schema}') AND lower(table_name) = lower('{table}')",
     "`{database}.{schema}`.INFORMATION_SCHEMA.COLUMNS WHERE lower(table_name) = lower('{table}')",
     "(SELECT name column_name, iif(\"notnull\", 'NO', 'YES') is_nullable FROM pragma_table_info('{table}'))",
 )
 """The lists of the columns of a table: in most databases, in BigQuery, and in SQLite."""
-_BY_POSITION: Final = (".csv", ".tsv")
+_POSITIONAL_SUFFIXES: Final = (".csv", ".tsv")
 """Files in which the cells of an added row belong to columns by their position."""
-_ERROR_CHARS: Final = 300
+_ERROR_CHARS_MAX: Final = 300
 """Most characters of a database's own error that a message repeats."""
-_SERVER: Final = ("account", "host", "port", "project")
+_SERVER_SETTINGS: Final = ("account", "host", "port", "project")
 """Settings that name the server of a database. No secret is among them."""
 VERSIONS_MAX: Final = 100
 """Newest versions that are searched for one of production. The others are those of previews."""
@@ -62,12 +62,12 @@ def list_context_partitions(context: dg.InputContext | dg.OutputContext) -> tupl
 
 def narrow_context_to_partition(context: dg.InputContext, partition: str) -> dg.InputContext:
     """The context for one partition, without metadata that select a part of the table."""
-    loading: Any = copy.copy(context)
-    loading._definition_metadata = {}
-    loading._resources_cm = None
+    input_context: Any = copy.copy(context)
+    input_context._definition_metadata = {}
+    input_context._resources_cm = None
     if partition:
-        loading._asset_partitions_subset = _build_partition_subset(context, partition)
-    return cast("dg.InputContext", loading)
+        input_context._asset_partitions_subset = _build_partition_subset(context, partition)
+    return cast("dg.InputContext", input_context)
 
 
 def clone_context_for_partition(
@@ -86,37 +86,39 @@ def clone_context_for_partition(
 
 def build_readback_context(context: dg.OutputContext, value: object, partition: str) -> dg.InputContext:
     """The context in which an IO manager loads what it has just stored, as a value of the same type."""
-    storing: Any = context
-    partitioned = storing.asset_partitions_def if partition else None
+    output_context: Any = context
+    partitions_def = output_context.asset_partitions_def if partition else None
     return dg.InputContext(
         name=context.name,
-        job_name=storing.job_name,
-        op_def=storing.op_def,
+        job_name=output_context.job_name,
+        op_def=output_context.op_def,
         upstream_output=context,
         dagster_type=dg.PythonObjectDagsterType(_get_public_class(type(value))),
-        log_manager=storing.log,
-        resource_config=storing.resource_config,
-        resources=storing.resources,
-        step_context=storing.step_context,
+        log_manager=output_context.log,
+        resource_config=output_context.resource_config,
+        resources=output_context.resources,
+        step_context=output_context.step_context,
         asset_key=context.asset_key,
         partition_key=partition or None,
         asset_partitions_subset=_build_partition_subset(context, partition) if partition else None,
-        asset_partitions_def=partitioned,
-        instance=storing.step_context.instance,
+        asset_partitions_def=partitions_def,
+        instance=output_context.step_context.instance,
     )
 
 
-def _get_public_class(kind: type) -> type:
+def _get_public_class(value_type: type) -> type:
     """The class by which an annotation names a value. Spark's frames are of a subclass."""
-    return importlib.import_module("pyspark.sql").DataFrame if is_spark_frame_class(kind) else kind
+    return (
+        importlib.import_module("pyspark.sql").DataFrame if is_spark_frame_class(value_type) else value_type
+    )
 
 
 def with_spark_frame_type(context: dg.InputContext) -> dg.InputContext:
     """The context of an input that asks for a data frame of Spark."""
-    loading: Any = copy.copy(context)
-    loading._dagster_type = dg.PythonObjectDagsterType(importlib.import_module("pyspark.sql").DataFrame)
-    loading._resources_cm = None
-    return cast("dg.InputContext", loading)
+    input_context: Any = copy.copy(context)
+    input_context._dagster_type = dg.PythonObjectDagsterType(importlib.import_module("pyspark.sql").DataFrame)
+    input_context._resources_cm = None
+    return cast("dg.InputContext", input_context)
 
 
 def _build_partition_subset(context: dg.InputContext | dg.OutputContext, partition: str) -> Any:
@@ -177,16 +179,16 @@ def inspect_existing_table(
         UnwritableError: nobody can tell whether there is a table, or which columns it has; or the rows of a partition
             could not be found again.
     """
-    storing = build_output_context(context, output.output_name, output.metadata)
-    if (paths := get_partition_paths(manager, storing)) is not None:
-        if all(path.suffix.lower() in _BY_POSITION for path in paths.values()):
+    output_context = build_output_context(context, output.output_name, output.metadata)
+    if (paths := get_partition_paths(manager, output_context)) is not None:
+        if all(path.suffix.lower() in _POSITIONAL_SUFFIXES for path in paths.values()):
             with contextlib.suppress(UnwritableError):
-                kept = _inspect_table_by_loading(manager, storing, output.value)
-                return kept and replace(kept, may_differ=True)
+                existing = _inspect_table_by_loading(manager, output_context, output.value)
+                return existing and replace(existing, may_differ=True)
         return None
     if not is_database_manager(manager):
-        return _inspect_table_by_loading(manager, storing, output.value)
-    table = manager._get_table_slice(storing, storing)
+        return _inspect_table_by_loading(manager, output_context, output.value)
+    table = manager._get_table_slice(output_context, output_context)
     for dimension in table.partition_dimensions or ():
         for name in withheld:
             if re.search(rf"\b{re.escape(name)}\b", str(dimension.partition_expr), re.IGNORECASE):
@@ -196,11 +198,13 @@ def inspect_existing_table(
                 )
                 raise build_unwritable_error("restriction_not_enforceable", message)
     table = table._replace(partition_dimensions=None, columns=None)
-    kept = _inspect_database_table(manager._db_client, storing, table)
-    if kept is not None and withheld:
-        listed = _query_column_nullability(manager._db_client, storing, table) or {}
-        kept = replace(kept, required=frozenset(name for name, optional in listed.items() if not optional))
-    return kept
+    existing = _inspect_database_table(manager._db_client, output_context, table)
+    if existing is not None and withheld:
+        nullability = _query_column_nullability(manager._db_client, output_context, table) or {}
+        existing = replace(
+            existing, required=frozenset(name for name, optional in nullability.items() if not optional)
+        )
+    return existing
 
 
 def build_output_context(
@@ -210,22 +214,24 @@ def build_output_context(
     return untyped.get_output_context(StepOutputHandle(context.step.key, output_name), metadata)
 
 
-def _inspect_table_by_loading(manager: Any, storing: Any, value: object) -> ExistingTable | None:
+def _inspect_table_by_loading(manager: Any, output_context: Any, value: object) -> ExistingTable | None:
     """The table that an IO manager loads; None if it only writes, finds no file, or loads a value without columns.
 
     If loading fails and Dagster knows an earlier materialization, this raises `UnwritableError`.
     """
-    partition = list_context_partitions(storing)[0]
+    partition = list_context_partitions(output_context)[0]
     try:
-        table: Any = manager.load_input(build_readback_context(storing, value, partition))
+        table: Any = manager.load_input(build_readback_context(output_context, value, partition))
     except (NotImplementedError, FileNotFoundError):
         # The receiver of an export may take each file away.
         return None
     except Exception as exc:
-        query = dg.AssetRecordsFilter(storing.asset_key, asset_partitions=[partition] if partition else None)
-        if not storing.step_context.instance.fetch_materializations(query, limit=1).records:
+        query = dg.AssetRecordsFilter(
+            output_context.asset_key, asset_partitions=[partition] if partition else None
+        )
+        if not output_context.step_context.instance.fetch_materializations(query, limit=1).records:
             return None
-        name = storing.asset_key.to_user_string()
+        name = output_context.asset_key.to_user_string()
         raise build_unwritable_error(
             "columns_changed",
             f"Cannot determine the columns of the existing table, because {type(manager).__name__} failed to"
@@ -236,11 +242,11 @@ def _inspect_table_by_loading(manager: Any, storing: Any, value: object) -> Exis
     return None if columns is None else ExistingTable("", tuple(map(str, columns)))
 
 
-def _inspect_database_table(client: Any, storing: Any, table: Any) -> ExistingTable | None:
+def _inspect_database_table(client: Any, output_context: Any, table: Any) -> ExistingTable | None:
     """The table as its own database describes it. Only an empty answer of the catalogue says that there is none."""
     name = f"{table.schema}.{table.table}"
     try:
-        with client.connect(storing, table) as connection:
+        with client.connect(output_context, table) as connection:
             if not any(hasattr(connection, method) for method in _QUERY_METHODS):
                 # A format such as Delta or Iceberg: it replaces a version at once, and knows columns by their names.
                 return None
@@ -249,42 +255,42 @@ def _inspect_database_table(client: Any, storing: Any, table: Any) -> ExistingTa
     except Exception as exc:  # noqa: BLE001  # each library has errors of its own
         # The error itself would keep its connection open, and with it DuckDB's file locked.
         error = _summarize_error(exc)
-    listed = _query_column_nullability(client, storing, table)
-    if listed is not None and not listed:
+    nullability = _query_column_nullability(client, output_context, table)
+    if nullability is not None and not nullability:
         return None
-    what = "it cannot be read" if listed else "the database does not report whether it exists"
+    what = "it cannot be read" if nullability else "the database does not report whether it exists"
     message = f"Cannot determine the columns of table {name}, because {what} ({error})."
     raise build_unwritable_error("columns_changed", message)
 
 
-def _query_column_nullability(client: Any, storing: Any, table: Any) -> dict[str, bool] | None:
+def _query_column_nullability(client: Any, output_context: Any, table: Any) -> dict[str, bool] | None:
     """By column of a table: whether it takes missing values. Empty if there is no such table; None if nobody says."""
     names = {part: str(getattr(table, part)).replace("'", "''") for part in ("database", "schema", "table")}
-    for place in _CATALOGUES:
+    for catalog in _COLUMN_CATALOGS:
         # An error ends the transaction of some databases, so each question has a connection of its own.
-        with contextlib.suppress(Exception), client.connect(storing, table) as connection:
-            client.ensure_schema_exists(storing, table, connection)
-            question = f"SELECT column_name, is_nullable FROM {place.format(**names)}"  # noqa: S608  # escaped names
-            _, rows = _run_query(connection, question)
+        with contextlib.suppress(Exception), client.connect(output_context, table) as connection:
+            client.ensure_schema_exists(output_context, table, connection)
+            query = f"SELECT column_name, is_nullable FROM {catalog.format(**names)}"  # noqa: S608  # escaped names
+            _, rows = _run_query(connection, query)
             return {str(column): str(optional).upper() == "YES" for column, optional in rows}
     return None
 
 
-def _run_query(connection: Any, question: str) -> tuple[list[str], list[tuple[Any, ...]]]:
+def _run_query(connection: Any, query: str) -> tuple[list[str], list[tuple[Any, ...]]]:
     """The names of the columns and the rows of an answer, whichever library the connection is of."""
     if hasattr(connection, "exec_driver_sql"):
-        rows = connection.exec_driver_sql(question)
+        rows = connection.exec_driver_sql(query)
         return list(rows.keys()), list(rows)
     if hasattr(connection, "execute") or hasattr(connection, "cursor"):
         cursor = connection if hasattr(connection, "execute") else connection.cursor()
-        cursor = cursor.execute(question) or cursor
+        cursor = cursor.execute(query) or cursor
         return [str(column[0]) for column in cursor.description], cursor.fetchall()
-    rows = connection.query(question).result()
+    rows = connection.query(query).result()
     return [column.name for column in rows.schema], [tuple(row.values()) for row in rows]
 
 
 def _summarize_error(error: Exception) -> str:
-    return f"{type(error).__name__}: {error}".partition("\n")[0][:_ERROR_CHARS]
+    return f"{type(error).__name__}: {error}".partition("\n")[0][:_ERROR_CHARS_MAX]
 
 
 def open_duckdb_connection(
@@ -295,14 +301,16 @@ def open_duckdb_connection(
     A governed write connects three times: for the columns of the table, to write, and to read back. DuckDB starts its
     engine for the first connection only, if that stays open.
     """
-    opened = contextlib.ExitStack()
+    stack = contextlib.ExitStack()
     client = manager._db_client if is_database_manager(manager) else None
     if client is not None and type(getattr(client, "_client", client)).__name__ == "DuckDbClient":
-        storing = build_output_context(context, output.output_name, output.metadata)
+        output_context = build_output_context(context, output.output_name, output.metadata)
         # The next connection reports the error.
         with contextlib.suppress(Exception):
-            opened.enter_context(client.connect(storing, manager._get_table_slice(storing, storing)))
-    return opened
+            stack.enter_context(
+                client.connect(output_context, manager._get_table_slice(output_context, output_context))
+            )
+    return stack
 
 
 def enable_transactional_writes(manager: Any) -> None:
@@ -319,7 +327,7 @@ class _TransactionalClient:
 
     def __init__(self, client: Any) -> None:
         self._client = client
-        self._begun: Any = None
+        self._transaction_connection: Any = None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._client, name)
@@ -329,10 +337,10 @@ class _TransactionalClient:
         with self._client.connect(context, table) as connection:
             try:
                 yield connection
-                if self._begun is connection:
+                if self._transaction_connection is connection:
                     connection.commit()
             except BaseException:
-                if self._begun is connection:
+                if self._transaction_connection is connection:
                     # A lost connection has undone everything already.
                     with contextlib.suppress(Exception):
                         connection.rollback()
@@ -343,18 +351,18 @@ class _TransactionalClient:
                     )
                 raise
             finally:
-                self._begun = None
+                self._transaction_connection = None
 
     def delete_table_slice(self, context: Any, table: Any, connection: Any) -> None:
-        self._begun = connection if _begin_transaction(connection) else None
+        self._transaction_connection = connection if _begin_transaction(connection) else None
         self._client.delete_table_slice(context, table, connection)
-        if self._begun is not None:
+        if self._transaction_connection is not None:
             try:
                 _run_query(connection, "SELECT 1")
             except Exception:  # noqa: BLE001  # each library has its own error for a transaction that has failed
                 # The client has passed over an error, because there is no table yet. Nothing was deleted.
                 connection.rollback()
-                self._begun = None
+                self._transaction_connection = None
 
 
 def _begin_transaction(connection: Any) -> bool:
@@ -380,18 +388,23 @@ def hash_output_location(context: StepExecutionContext, output_name: str, manage
     It tells whether a preview would write where production's data are.
     """
     untyped: Any = manager
-    where: list[Any]
+    location_parts: list[Any]
     if isinstance(manager, UPathIOManager):
-        where = [get_base_path(manager)]
+        location_parts = [get_base_path(manager)]
     elif isinstance(manager, DbIOManager):
-        storing = build_output_context(context, output_name, None)
-        table = untyped._get_table_slice(storing, storing)
-        config: Any = storing.resource_config or {}
-        where = [*(config.get(name) for name in _SERVER), table.database, table.schema, table.table]
+        output_context = build_output_context(context, output_name, None)
+        table = untyped._get_table_slice(output_context, output_context)
+        config: Any = output_context.resource_config or {}
+        location_parts = [
+            *(config.get(name) for name in _SERVER_SETTINGS),
+            table.database,
+            table.schema,
+            table.table,
+        ]
     else:
         return ""
     # Paths can be relative to the folder in which the run works.
-    return sha256("\n".join(map(str, [Path.cwd(), *where])).encode()).hex()
+    return sha256("\n".join(map(str, [Path.cwd(), *location_parts])).encode()).hex()
 
 
 def find_latest_metadata_value(
@@ -525,6 +538,6 @@ def iter_publishable_assets(
     if assets is None:
         return
     for key in assets.keys:
-        defined = job.resource_defs.get(assets.get_io_manager_key_for_asset_key(key))
-        if hasattr(getattr(defined, "configurable_resource_cls", None), "copy_approved"):
+        resource_def = job.resource_defs.get(assets.get_io_manager_key_for_asset_key(key))
+        if hasattr(getattr(resource_def, "configurable_resource_cls", None), "copy_approved"):
             yield key

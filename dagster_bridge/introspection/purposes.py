@@ -30,19 +30,19 @@ class PurposeResolver:
             same op may be in several definitions.
     """
 
-    otherwise: str = ""
-    of_assets: Mapping[str, str] = field(default_factory=dict[str, str], compare=False)
+    default: str = ""
+    by_asset: Mapping[str, str] = field(default_factory=dict[str, str], compare=False)
 
     def get_asset_purpose(self, assets: Iterable[str]) -> str:
         """The purpose that the assets of a step name; empty if they name none."""
-        return next((self.of_assets[name] for name in assets if name in self.of_assets), "")
+        return next((self.by_asset[name] for name in assets if name in self.by_asset), "")
 
     def resolve(self, assets: Iterable[str], run: str = "") -> str:
         """The purpose of a step that makes some assets, in a run with its own purpose."""
-        return self.get_asset_purpose(assets) or run or self.otherwise
+        return self.get_asset_purpose(assets) or run or self.default
 
 
-def collect_purposes(definitions: dg.Definitions, otherwise: str) -> PurposeResolver:
+def collect_purposes(definitions: dg.Definitions, default: str) -> PurposeResolver:
     """The purposes that the definitions name.
 
     One function works for one purpose. So an asset that names none has the purpose of the others that its function
@@ -53,35 +53,35 @@ def collect_purposes(definitions: dg.Definitions, otherwise: str) -> PurposeReso
     """
     by_asset: dict[str, str] = {}
     for assets in iter_executable_assets(definitions):
-        named: dict[str, list[str]] = {}
-        for where, purpose in _iter_declared_purposes(assets):
-            named.setdefault(purpose, []).append(where)
-        if len(named) > 1:
+        locations_by_purpose: dict[str, list[str]] = {}
+        for location, purpose in _iter_declared_purposes(assets):
+            locations_by_purpose.setdefault(purpose, []).append(location)
+        if len(locations_by_purpose) > 1:
             listing = "; ".join(
-                f"{purpose} in the {format_truncated_list(places)}"
-                for purpose, places in sorted(named.items())
+                f"{purpose} in the {format_truncated_list(locations)}"
+                for purpose, locations in sorted(locations_by_purpose.items())
             )
             raise ConfigError(
                 f"{assets.node_def.name} materializes assets for different purposes ({listing}). Write a"
                 f" separate function for each purpose, or set {PURPOSE_KEY} to the same value everywhere."
             )
-        for purpose in named:
+        for purpose in locations_by_purpose:
             by_asset |= {get_asset_id(key, assets.specs_by_key[key].metadata): purpose for key in assets.keys}
-    return PurposeResolver(otherwise, by_asset)
+    return PurposeResolver(default, by_asset)
 
 
 def _iter_declared_purposes(assets: dg.AssetsDefinition) -> Iterator[tuple[str, str]]:
     """The purposes that a function and its assets name, each with the place where it stands."""
-    places: list[tuple[str, Mapping[str, Any]]] = [("op's tags", assets.node_def.tags)]
+    locations: list[tuple[str, Mapping[str, Any]]] = [("op's tags", assets.node_def.tags)]
     for key, spec in assets.specs_by_key.items():
-        places += [(f"metadata of {key.to_user_string()}", spec.metadata)]
-        places += [(f"tags of {key.to_user_string()}", spec.tags)]
-    for where, values in places:
+        locations += [(f"metadata of {key.to_user_string()}", spec.metadata)]
+        locations += [(f"tags of {key.to_user_string()}", spec.tags)]
+    for location, values in locations:
         entry = values.get(PURPOSE_KEY)
         purpose = entry.value if isinstance(entry, dg.TextMetadataValue) else entry
         if purpose is not None and (not isinstance(purpose, str) or not purpose):
             raise ConfigError(
-                f"Invalid {PURPOSE_KEY} in the {where}: expected a purpose name, got {purpose!r:.80}."
+                f"Invalid {PURPOSE_KEY} in the {location}: expected a purpose name, got {purpose!r:.80}."
             )
         if purpose is not None:
-            yield where, purpose
+            yield location, purpose

@@ -18,14 +18,14 @@ from comity.protocol.errors import ConfigError
 from comity.steps.engines.table import Table
 
 
-def bind_connection_resource(table: Table, within: StepExecutionContext | dg.Definitions) -> Table:
+def bind_connection_resource(table: Table, scope: StepExecutionContext | dg.Definitions) -> Table:
     """A table whose connection opens the resource that it names, in a step or outside of any run."""
     source: Any = table.connection
     if isinstance(source, dg.ConfigurableResource):
         # Its `EnvVar`s have no values yet.
         return replace(table, connection=source.process_config_and_initialize_cm)
     return (
-        replace(table, connection=partial(_open_resource, within, source))
+        replace(table, connection=partial(_open_resource, scope, source))
         if isinstance(source, str)
         else table
     )
@@ -41,7 +41,7 @@ def get_manager_table(manager: Any, context: dg.InputContext) -> Table | None:
 
 
 @contextlib.contextmanager
-def _open_resource(within: Any, path: str) -> Generator[object]:
+def _open_resource(scope: Any, path: str) -> Generator[object]:
     """A resource by its key, or an attribute of it as in `warehouse.open`. The run's own instance comes first.
 
     Raises:
@@ -49,25 +49,25 @@ def _open_resource(within: Any, path: str) -> Generator[object]:
     """
     key, *attributes = path.split(".")
     with contextlib.ExitStack() as stack:
-        if isinstance(within, dg.Definitions):
-            own = dict(
-                pair for assets in iter_executable_assets(within) for pair in assets.resource_defs.items()
+        if isinstance(scope, dg.Definitions):
+            asset_resources = dict(
+                pair for assets in iter_executable_assets(scope) for pair in assets.resource_defs.items()
             )
-            built = _build_resource(
-                wrap_resources_for_execution({**own, **(within.resources or {})}), key, {}, stack
+            resources = _build_resource(
+                wrap_resources_for_execution({**asset_resources, **(scope.resources or {})}), key, {}, stack
             )
-        elif key in within.scoped_resources_builder.resource_instance_dict:
-            built = within.scoped_resources_builder.build({key})
+        elif key in scope.scoped_resources_builder.resource_instance_dict:
+            resources = scope.scoped_resources_builder.build({key})
         else:
-            job, run = within.job_def, within.dagster_run
+            job, run = scope.job_def, scope.dagster_run
             config: dict[str, Any] = {}
             configs: list[Any] = [job.run_config, run.run_config]
             for run_config in filter(None, configs):
                 config.update(run_config.get("resources") or ())
-            options = {"instance": within.instance, "dagster_run": run, "log_manager": within.log}
-            built = _build_resource(job.resource_defs, key, config, stack, **options)
+            options = {"instance": scope.instance, "dagster_run": run, "log_manager": scope.log}
+            resources = _build_resource(job.resource_defs, key, config, stack, **options)
         try:
-            resource = reduce(getattr, attributes, getattr(built, key))
+            resource = reduce(getattr, attributes, getattr(resources, key))
         except AttributeError as exc:
             raise ConfigError(f"Cannot find the connection {path!r}: {exc}") from exc
         yield resource

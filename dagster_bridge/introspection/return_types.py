@@ -27,15 +27,15 @@ _LITERALS: Final[dict[type, type]] = {
     ast.Dict: dict,
     ast.DictComp: dict,
 }
-_NO_OUTPUTS: Final = frozenset({"AssetCheckResult", "AssetObservation", "ExpectationResult"})
+_NON_OUTPUT_RESULTS: Final = frozenset({"AssetCheckResult", "AssetObservation", "ExpectationResult"})
 """Results that belong to no output of an asset."""
-_OF_PIPES: Final = frozenset({"get_materialize_result", "get_results"})
-_WITHOUT_TYPE: Final = re.compile(r"MaterializeResult(?!\[(?!(typing\.)?Any\]))")
-TELLING: Final = (NoneType, int, float)
+_PIPES_RESULT_METHODS: Final = frozenset({"get_materialize_result", "get_results"})
+_UNTYPED_RESULT: Final = re.compile(r"MaterializeResult(?!\[(?!(typing\.)?Any\]))")
+STATUS_VALUE_TYPES: Final = (NoneType, int, float)
 """Classes of values by which a function only tells of a table that it has written, such as by its number of rows."""
 ReturnKind: TypeAlias = Literal["query", "itself", "unknown"]
 """A function returns a query, or writes its table by itself. If nothing says which, it may also return a data frame."""
-SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
+SCOPE_NODE_TYPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,9 +50,15 @@ class AssetProducer:
         """How the function makes its table in an engine; None if the asset is kept as a value."""
         if not has_table:
             return "query" if self.output.dagster_type.typing_type is Query else None
-        kind = self.infer_value_type()
-        if kind is not object:
-            return "query" if kind is Query else "itself" if issubclass(kind, (*TELLING, str)) else None
+        value_type = self.infer_value_type()
+        if value_type is not object:
+            return (
+                "query"
+                if value_type is Query
+                else "itself"
+                if issubclass(value_type, (*STATUS_VALUE_TYPES, str))
+                else None
+            )
         source = _get_source(get_op_function(self.op))
         return (
             "query" if f"{Query.__name__}(" in source else "itself" if "yield from" in source else "unknown"
@@ -62,22 +68,24 @@ class AssetProducer:
         """The class of the value: `NoneType` if there is no value, and `object` if nothing says it."""
         if self.output.dagster_type.is_nothing:
             return NoneType
-        kind: Any = self.output.dagster_type.typing_type
-        kind = get_origin(kind) or kind
+        value_type: Any = self.output.dagster_type.typing_type
+        value_type = get_origin(value_type) or value_type
         if (
-            isinstance(kind, type)
-            and kind not in (Any, object, UnionType)
-            and not _is_abstract_or_protocol(kind)
+            isinstance(value_type, type)
+            and value_type not in (Any, object, UnionType)
+            and not _is_abstract_or_protocol(value_type)
         ):
-            return kind
+            return value_type
         function: Any = get_op_function(self.op)
         function = function.__wrapped__ if get_op_gate(self.op) is not None else function
         # The code object is that of a decorator's wrapper, which may change the value.
-        kinds = _FunctionBody(self, _get_source(getattr(function, "__code__", None))).infer_output_types()
-        if object not in kinds:
-            return min(kinds - {NoneType}, key=str, default=NoneType)
+        value_types = _FunctionBody(
+            self, _get_source(getattr(function, "__code__", None))
+        ).infer_output_types()
+        if object not in value_types:
+            return min(value_types - {NoneType}, key=str, default=NoneType)
         annotation = str(getattr(function, "__annotations__", {}).get("return"))
-        is_result = _WITHOUT_TYPE.search(annotation) is not None and "Output" not in annotation
+        is_result = _UNTYPED_RESULT.search(annotation) is not None and "Output" not in annotation
         return NoneType if is_result and not re.search(r"\bvalue\s*=", _get_source(function)) else object
 
 
@@ -102,9 +110,9 @@ def parse_function(function: Any) -> ast.FunctionDef | ast.AsyncFunctionDef | No
     return definition if isinstance(definition, (ast.FunctionDef, ast.AsyncFunctionDef)) else None
 
 
-def _is_abstract_or_protocol(kind: type) -> bool:
+def _is_abstract_or_protocol(value_type: type) -> bool:
     """Whether values of other classes fit this annotation."""
-    return inspect.isabstract(kind) or bool(getattr(kind, "_is_protocol", False))
+    return inspect.isabstract(value_type) or bool(getattr(value_type, "_is_protocol", False))
 
 
 def _get_source(code: Any) -> str:
@@ -118,7 +126,7 @@ class _FunctionBody:
     """The statements of a function, without those of the functions within it."""
 
     def __init__(self, origin: AssetProducer, text: str) -> None:
-        self._origin = origin
+        self._producer = origin
         self._uses_pipes = "pipes" in text.lower()
         self._nodes: list[ast.AST] = []
         self._assigned_elsewhere: set[str] = set()
@@ -132,26 +140,36 @@ class _FunctionBody:
                 shared = (part for part in ast.walk(first) if isinstance(part, (ast.Nonlocal, ast.Global)))
                 self._assigned_elsewhere.update(name for part in shared for name in part.names)
         for node in self._nodes:
-            self._nodes += () if isinstance(node, SCOPES) else ast.iter_child_nodes(node)
+            self._nodes += () if isinstance(node, SCOPE_NODE_TYPES) else ast.iter_child_nodes(node)
 
     def infer_output_types(self) -> set[type]:
         """The classes of the values that the output may get. `object` stands for any class."""
         if not self._nodes:
             return {object}
-        ends = (node for node in self._nodes if isinstance(node, (ast.Return, ast.Yield, ast.YieldFrom)))
-        return {kind for end in ends for kind in self._infer_expression_types(end.value, frozenset())}
+        exits = (node for node in self._nodes if isinstance(node, (ast.Return, ast.Yield, ast.YieldFrom)))
+        return {
+            value_type
+            for exit_node in exits
+            for value_type in self._infer_expression_types(exit_node.value, frozenset())
+        }
 
-    def _infer_expression_types(self, node: ast.expr | None, followed: frozenset[str]) -> set[type]:
+    def _infer_expression_types(self, node: ast.expr | None, visited: frozenset[str]) -> set[type]:
         if node is None or isinstance(node, ast.Constant):
             return {NoneType if node is None else type(node.value)}
         if isinstance(node, ast.Tuple):
-            return {kind for element in node.elts for kind in self._infer_expression_types(element, followed)}
+            return {
+                value_type
+                for element in node.elts
+                for value_type in self._infer_expression_types(element, visited)
+            }
         if isinstance(node, ast.Call):
-            return self._infer_call_types(node, followed)
-        if isinstance(node, ast.Name) and node.id not in followed | self._assigned_elsewhere:
+            return self._infer_call_types(node, visited)
+        if isinstance(node, ast.Name) and node.id not in visited | self._assigned_elsewhere:
             values = self._find_assigned_values(node.id)
             return {
-                kind for value in values for kind in self._infer_expression_types(value, followed | {node.id})
+                value_type
+                for value in values
+                for value_type in self._infer_expression_types(value, visited | {node.id})
             } or {object}
         # A list may hold the results that a generator yields.
         is_yielded = any(isinstance(part, ast.YieldFrom) for part in self._nodes)
@@ -169,27 +187,27 @@ class _FunctionBody:
         ]
         return values if len(values) == len(stores) else []
 
-    def _infer_call_types(self, call: ast.Call, followed: frozenset[str]) -> set[type]:
+    def _infer_call_types(self, call: ast.Call, visited: frozenset[str]) -> set[type]:
         name = getattr(call.func, "attr", getattr(call.func, "id", ""))
         args = {keyword.arg: keyword.value for keyword in call.keywords}
-        if name in _NO_OUTPUTS:
+        if name in _NON_OUTPUT_RESULTS:
             return set()
-        if name in _OF_PIPES and self._uses_pipes:
+        if name in _PIPES_RESULT_METHODS and self._uses_pipes:
             return {NoneType}
         if name == Query.__name__:
             return {Query}
         if name == "Output":
             args |= dict(zip(("value", "output_name"), call.args, strict=False))
-            named, expected = args.get("output_name"), self._origin.output.name
+            target, expected = args.get("output_name"), self._producer.output.name
         elif name == "MaterializeResult" and not call.args:
-            named, expected = args.get("asset_key"), self._origin.key.to_user_string()
+            target, expected = args.get("asset_key"), self._producer.key.to_user_string()
             args.setdefault("value", ast.Constant(None))
         else:
             return {object}
-        if isinstance(named, ast.Constant) and named.value not in (expected, None):
+        if isinstance(target, ast.Constant) and target.value not in (expected, None):
             return set()
         return (
-            self._infer_expression_types(args["value"], followed)
+            self._infer_expression_types(args["value"], visited)
             if "value" in args and None not in args
             else {object}
         )

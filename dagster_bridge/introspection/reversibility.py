@@ -18,7 +18,7 @@ from comity.steps.storage.interfaces import Reversibility
 
 ReversibilityByAsset: TypeAlias = Mapping[str, Reversibility]
 """Assets that a store of versions keeps, by key with /: whether the store can put back the version before."""
-NO_STORES: Final[ReversibilityByAsset] = MappingProxyType({})
+NO_VERSIONED_STORES: Final[ReversibilityByAsset] = MappingProxyType({})
 
 
 @runtime_checkable
@@ -32,13 +32,13 @@ class VersionedIOManager(Protocol):
 
 
 def collect_reversibility(
-    definitions: dg.Definitions, elsewhere: Collection[str] = ()
+    definitions: dg.Definitions, excluded: Collection[str] = ()
 ) -> ReversibilityByAsset:
     """The assets that are kept in stores of versions, but for those whose data are kept `elsewhere`."""
     stores: dict[str, Reversibility] = {}
-    shared: Mapping[str, Any] = definitions.resources or {}
+    shared_resources: Mapping[str, Any] = definitions.resources or {}
     for assets in iter_executable_assets(definitions):
-        own: Mapping[str, Any] = assets.resource_defs
+        asset_resources: Mapping[str, Any] = assets.resource_defs
         outputs = {output.name: output for output in assets.node_def.output_defs}
         for name, key in assets.keys_by_output_name.items():
             output, path = outputs.get(name), "/".join(key.path)
@@ -46,7 +46,7 @@ def collect_reversibility(
                 # Its function writes the data itself, to an unknown place.
                 continue
             manager_key = assets.get_io_manager_key_for_asset_key(key)
-            manager = own.get(manager_key, shared.get(manager_key))
-            if isinstance(manager, VersionedIOManager) and path not in elsewhere:
+            manager = asset_resources.get(manager_key, shared_resources.get(manager_key))
+            if isinstance(manager, VersionedIOManager) and path not in excluded:
                 stores[path] = manager.reversibility
     return stores

@@ -25,7 +25,7 @@ from comity.dagster_bridge.introspection.internals import (
 )
 from comity.dagster_bridge.introspection.version_check import CREATE_EXECUTOR, EXECUTE_STEP
 from comity.protocol.errors import ConfigError
-from comity.steps.node_access.preview_selection import PREVIEW, PREVIEW_VARIABLE, parse_preview
+from comity.steps.node_access.preview_selection import PREVIEW_PREFIX, PREVIEW_VARIABLE, parse_preview
 
 PREVIEW_TAG: Final = "comity/preview"
 """Run tag. The preview that all of the run's steps execute in, such as `pr-12`. Re-executions inherit this tag."""
@@ -33,7 +33,7 @@ PREVIEW_TAG: Final = "comity/preview"
 
 def tag_ops_with_preview(definitions: dg.Definitions, preview: str) -> None:
     """Tag every op with a preview such as `preview/pr-12`, in place. An empty preview removes the tag."""
-    tag = {PREVIEW_TAG: preview.removeprefix(PREVIEW)} if preview else {}
+    tag = {PREVIEW_TAG: preview.removeprefix(PREVIEW_PREFIX)} if preview else {}
     for op in iter_ops(definitions):
         others = {key: value for key, value in op.tags.items() if key != PREVIEW_TAG}
         op._tags = others | tag  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]

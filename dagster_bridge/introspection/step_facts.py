@@ -45,24 +45,24 @@ _ROOT_TAG: Final = "dagster/root_run_id"
 class StepFacts:
     """Facts of one unit of work in one run. Assets are named by id; the organization's own ids omit the member."""
 
-    form: StepRequest
+    request: StepRequest
     """The part of the intent that Dagster knows. The tag with its ticket proves nothing; the signed ticket does."""
-    origins: frozenset[str]
+    ancestors: frozenset[str]
     """Every asset that the outputs come from, however far up."""
     run_assets: tuple[str, ...]
     """What the whole run is to make."""
 
     @property
     def output_assets(self) -> frozenset[str]:
-        return frozenset(output.asset for output in self.form.outputs)
+        return frozenset(output.asset for output in self.request.outputs)
 
     @property
     def input_assets(self) -> frozenset[str]:
-        return frozenset(step_input.asset for step_input in self.form.inputs)
+        return frozenset(step_input.asset for step_input in self.request.inputs)
 
 
 def collect_step_facts(
-    context: StepExecutionContext, stores: ReversibilityByAsset, unseen: Collection[str]
+    context: StepExecutionContext, stores: ReversibilityByAsset, uncheckable: Collection[str]
 ) -> StepFacts:
     """Read the facts of a step's unit of work.
 
@@ -71,22 +71,22 @@ def collect_step_facts(
     """
     # Dagster skips `Gate.check_mappings` for the inner ops of a graph.
     check_step_mappings(context)
-    public = dg.OpExecutionContext(context)
+    op_context = dg.OpExecutionContext(context)
     keys = _list_output_keys(context)
-    partitions = tuple(str(key) for key in public.partition_keys) if context.has_partitions else ()
+    partitions = tuple(str(key) for key in op_context.partition_keys) if context.has_partitions else ()
     graph = context.job_def.asset_layer.asset_graph
-    where, read = f"step {context.step.key}", _collect_input_keys(context, keys)
+    where, input_keys = f"step {context.step.key}", _collect_input_keys(context, keys)
     assets_def = context.assets_def
     selected = context.dagster_run.asset_selection or context.job_def.asset_layer.selected_asset_keys
     resumes = list_reexecuted_runs(context.instance, context.dagster_run)
     signs = find_step_export_signals(context, keys)
     outputs = [
         replace(output, sign=signs[output.asset]) if output.asset in signs else output
-        for output in iter_output_specs(where, graph, keys, partitions, stores, unseen)
+        for output in iter_output_specs(where, graph, keys, partitions, stores, uncheckable)
     ]
-    inputs = build_input_specs(where, graph, context.instance, keys, read, partitions)
+    inputs = build_input_specs(where, graph, context.instance, keys, input_keys, partitions)
     checks = assets_def.check_keys if assets_def is not None else ()
-    form = StepRequest(
+    request = StepRequest(
         orchestrator="dagster",
         run=context.run_id,
         step=context.node_handle.root.name if assets_def is not None else context.step.key,
@@ -106,8 +106,8 @@ def collect_step_facts(
         together=not any(DBT_ID in graph.get(key).metadata for key in keys),
     )
     return StepFacts(
-        form,
-        origins=collect_output_and_upstream_ids(graph, keys, read)[1],
+        request,
+        ancestors=collect_output_and_upstream_ids(graph, keys, input_keys)[1],
         run_assets=tuple(sorted(get_step_asset_id(context, key) for key in selected)),
     )
 
@@ -121,7 +121,7 @@ def check_step_mappings(context: StepExecutionContext) -> None:
 
 
 def get_step_outputs_and_ancestors(context: StepExecutionContext) -> tuple[frozenset[str], frozenset[str]]:
-    """As `names_concerned`, for a step."""
+    """As `collect_output_and_upstream_ids`, for a step."""
     keys = _list_output_keys(context)
     return collect_output_and_upstream_ids(
         context.job_def.asset_layer.asset_graph, keys, _collect_input_keys(context, keys)
@@ -133,15 +133,15 @@ def _find_runs_that_started_graph(context: StepExecutionContext, resumes: Iterab
     if context.node_handle.parent is None:
         return ()
     run, unit = context.dagster_run, context.node_handle.root.name
-    above = {key for step_input in context.step.step_inputs for key in step_input.dependency_keys}
-    within = {key for key in above if key.partition(".")[0] == unit}
-    if run.step_keys_to_execute is not None and not within.issubset(run.step_keys_to_execute):
+    upstream_steps = {key for step_input in context.step.step_inputs for key in step_input.dependency_keys}
+    upstream_in_graph = {key for key in upstream_steps if key.partition(".")[0] == unit}
+    if run.step_keys_to_execute is not None and not upstream_in_graph.issubset(run.step_keys_to_execute):
         # This run re-executes from the failed step, so the earlier steps ran in an earlier run. Only earlier runs
         # with the same configuration count.
         earlier = filter(None, map(context.instance.get_run_by_id, resumes))
         same = (other.run_id for other in earlier if hash_run_config(other) == hash_run_config(run))
         return (run.run_id, *same)
-    return (run.run_id,) if within or context.previous_attempt_count == 0 else ()
+    return (run.run_id,) if upstream_in_graph or context.previous_attempt_count == 0 else ()
 
 
 def get_replaced_run_id(run: dg.DagsterRun) -> str:
@@ -207,9 +207,9 @@ def iter_op_input_keys(context: StepExecutionContext, *, loaded: bool = False) -
 def get_input_asset_key(context: StepExecutionContext, input_name: str) -> dg.AssetKey | None:
     """The asset that an input of this very op is; None for a value that is no asset."""
     # An op outside of any asset may name one itself: dg.In(asset_key=...).
-    named = context.op_def.input_def_named(input_name).hardcoded_asset_key
+    explicit_key = context.op_def.input_def_named(input_name).hardcoded_asset_key
     layer = context.job_def.asset_layer
-    return named or layer.get_asset_key_for_node_input(context.node_handle, input_name)
+    return explicit_key or layer.get_asset_key_for_node_input(context.node_handle, input_name)
 
 
 def get_step_asset_id(context: StepExecutionContext, key: dg.AssetKey) -> str:
@@ -235,9 +235,9 @@ def _collect_input_keys(context: StepExecutionContext, keys: Iterable[dg.AssetKe
     """The asset keys that the unit reads: its inputs, and what its assets depend on."""
     outputs = frozenset(keys)
     assets_def = context.assets_def
-    read = set(assets_def.keys_by_input_name.values()) if assets_def is not None else set[dg.AssetKey]()
+    input_keys = set(assets_def.keys_by_input_name.values()) if assets_def is not None else set[dg.AssetKey]()
     # A subset of a multi-asset names the inputs of the whole, and is given those that have values.
-    read |= set(iter_op_input_keys(context, loaded=True))
+    input_keys |= set(iter_op_input_keys(context, loaded=True))
     if assets_def is not None and not assets_def.is_materializable:
-        read |= set(assets_def.keys)
-    return (read - outputs) | find_input_keys(context.job_def.asset_layer.asset_graph, outputs)
+        input_keys |= set(assets_def.keys)
+    return (input_keys - outputs) | find_input_keys(context.job_def.asset_layer.asset_graph, outputs)

@@ -10,7 +10,7 @@ from pydantic import Field, field_validator
 from comity.dagster_bridge.io_managers.governed_io_manager import GovernedIOManager
 from comity.dagster_bridge.ungoverned_tests import resolve_storage_path
 from comity.steps.storage.disk.local_paths import validate_local_path_setting
-from comity.steps.storage.duckdb.connection import BUSY_MAX_S, BUSY_MOST_S
+from comity.steps.storage.duckdb.connection import BUSY_LIMIT_S, BUSY_MAX_S
 from comity.steps.storage.duckdb.storage import WrittenTable
 from comity.steps.storage.duckdb.store import DuckDB
 
@@ -44,10 +44,10 @@ class GovernedDuckDBIOManager(GovernedIOManager):
         default=BUSY_MAX_S,
         description="Maximum number of seconds to wait while another process has the database open.",
         gt=0,
-        le=BUSY_MOST_S,
+        le=BUSY_LIMIT_S,
     )
 
-    _local = field_validator("database", "home", mode="before")(validate_local_path_setting)
+    _validate_local_paths = field_validator("database", "home", mode="before")(validate_local_path_setting)
     _written_kind: ClassVar[type] = WrittenTable
 
     def _build_store(self) -> DuckDB:

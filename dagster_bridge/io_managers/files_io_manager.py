@@ -90,8 +90,10 @@ class GovernedFilesIOManager(GovernedIOManager):
         gt=0,
     )
 
-    _local = field_validator("base", "home", mode="before")(validate_local_path_setting)
-    _shared_with = field_validator("exchange", "read_from", mode="before")(validate_locations_setting)
+    _validate_local_paths = field_validator("base", "home", mode="before")(validate_local_path_setting)
+    _validate_exchange_locations = field_validator("exchange", "read_from", mode="before")(
+        validate_locations_setting
+    )
     _written_kind: ClassVar[type] = WrittenFile
 
     def copy_approved(self, client: NodeClient, within_s: float) -> tuple[list[str], list[str]]:
@@ -127,7 +129,9 @@ class GovernedFilesIOManager(GovernedIOManager):
             return
         slot = AssetPartition.from_name(asset.name, partition)
         wildcard = (
-            self._build_store().retry_pending_copies(reader.get_client, governed.member, slot, version).given
+            self._build_store()
+            .retry_pending_copies(reader.get_client, governed.member, slot, version)
+            .wildcard
         )
         if wildcard is not None:
             log.warning("Comity: %s", wildcard.format_warning())

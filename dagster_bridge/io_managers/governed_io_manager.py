@@ -26,7 +26,7 @@ from comity.dagster_bridge.gate.output_metadata import (
     log_withheld_data,
     report_partner_copies,
 )
-from comity.dagster_bridge.gate.shared_tables import MISSING_ALLOWED, assemble_input_value
+from comity.dagster_bridge.gate.shared_tables import ALLOW_MISSING_PARTITIONS, assemble_input_value
 from comity.dagster_bridge.introspection.asset_facts import (
     PARTITION_EXPR,
     get_asset_id,
@@ -84,12 +84,12 @@ from comity.steps.storage.interfaces import (
     describe_asset_partition,
 )
 from comity.steps.storage.samples_and_previews import IN_PLACE, get_output_folder
-from comity.steps.storage.store import VERSIONS_KEPT, VERSIONS_MAX, Store
+from comity.steps.storage.store import DEFAULT_RETAINED_VERSIONS, VERSIONS_MAX, Store
 from comity.steps.tables.formats import UnwritableError
 
 C = TypeVar("C")
 
-KEY_OF: Final = "comity/key_of"
+KEY_PROVIDER: Final = "comity/key_of"
 """Internal. Provides the keys for sealed files when data is read outside of a run, such as for an agent's query."""
 
 
@@ -103,7 +103,7 @@ class AssetReader:
     gate: Gate | None
     step: GovernedStep | None
     home: NodeLocation | None
-    stated: frozenset[str] = frozenset()
+    declared_inputs: frozenset[str] = frozenset()
 
     def should_verify(self, asset: InputAsset[Any]) -> bool:
         """Whether the bytes are verified before use.
@@ -116,7 +116,7 @@ class AssetReader:
             return False
         if asset.partners:
             return True
-        if self.gate is not None and asset.name in self.stated:
+        if self.gate is not None and asset.name in self.declared_inputs:
             return self.step is not None and self.step.should_verify_input(asset.name)
         home = self.gate.options.home if self.gate is not None else None
         governed = read_governed_assets(home or self.home)
@@ -147,7 +147,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         description=f"Node directory to use for reads outside of a run. Defaults to `{HOME_VARIABLE}`.",
     )
     versions: int = Field(
-        default=VERSIONS_KEPT,
+        default=DEFAULT_RETAINED_VERSIONS,
         description="Number of previous versions of each governed asset to retain for rollbacks.",
         ge=0,
         le=VERSIONS_MAX,
@@ -166,7 +166,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
 
     @property
     def reversibility(self) -> Reversibility:
-        """Whether this IO manager can put back the version before one that was found wrong (see `KeepsVersions`)."""
+        """Whether this IO manager can put back the version before one that was found wrong (see `VersionedIOManager`)."""
         return "versioned" if self.versions else "swap"
 
     @overload
@@ -188,17 +188,17 @@ class GovernedIOManager(dg.ConfigurableIOManager):
 
         if issubclass(kind, self._written_kind):
             return has_value_obligations(permitted) or not find_unverifiable_count_obligations(permitted)
-        wanted = RequestedTableType.from_annotation(kind, None)
-        is_table = wanted.kind is not None or hasattr(kind, "__arrow_c_stream__")
-        return is_table or (wanted.by_partition and bool(permitted.partition))
+        requested_type = RequestedTableType.from_annotation(kind, None)
+        is_table = requested_type.kind is not None or hasattr(kind, "__arrow_c_stream__")
+        return is_table or (requested_type.by_partition and bool(permitted.partition))
 
     def may_hold(self, kind: type, permitted: PermittedOutput) -> bool:
         """The gate's call of `holds`. A subclass from before 0.3.0 can judge only values."""
-        judges_values = "value" in signature(self.holds).parameters
-        return self._may_be_tabular_type(kind, permitted) if judges_values else self.holds(kind, permitted)
+        takes_value = "value" in signature(self.holds).parameters
+        return self._may_be_tabular_type(kind, permitted) if takes_value else self.holds(kind, permitted)
 
     def are_tables(self, value: object, partitions: Sequence[str]) -> bool:
-        """Whether a value is kept in the store: a table, or tables by partition (see `BindsContent`)."""
+        """Whether a value is kept in the store: a table, or tables by partition (see `VerifyingIOManager`)."""
         from comity.steps.tables.arrow import is_table_source
 
         tables = _as_mapping(value)
@@ -215,7 +215,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         return self._build_store().resolve_written_tables(value)
 
     def beside(self, instance: dg.DagsterInstance) -> dg.IOManager:
-        """The IO manager that keeps other values than tables (see `BindsContent`)."""
+        """The IO manager that keeps other values than tables (see `VerifyingIOManager`)."""
         manager: dg.IOManager = PickledValueStore(instance).manager
         return manager
 
@@ -240,17 +240,17 @@ class GovernedIOManager(dg.ConfigurableIOManager):
     ) -> None:
         """The gate's call of `before_work`. A subclass from before 0.3.0 gets the arguments that it knows."""
         if "way" in signature(self.before_work).parameters:
-            self.before_work(key, outputs, get_output_folder(course.answer))
+            self.before_work(key, outputs, get_output_folder(course.response))
             self._check_writable_in_step(course, key, outputs)
         else:
             self.before_work(course, key, outputs)
 
     def _check_writable_in_step(
-        self, course: StepLifecycle, key: dg.AssetKey, outputs: Sequence[PermittedOutput]
+        self, lifecycle: StepLifecycle, key: dg.AssetKey, outputs: Sequence[PermittedOutput]
     ) -> None:
         with translate_store_errors(WriteRefused, f"Cannot materialize {'/'.join(key.path)}", None):
             slots = [AssetPartition(tuple(key.path), output.partition) for output in outputs]
-            course.require_writable_store(self._build_store(), slots)
+            lifecycle.require_writable_store(self._build_store(), slots)
 
     @raise_as_dagster_failures()
     def _check_writable_in_mode(self, key: dg.AssetKey, outputs: Sequence[PermittedOutput], way: str) -> None:
@@ -266,51 +266,53 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             GovernanceFailure: the permit does not allow it, or it cannot be brought within the permit.
         """
         if not context.has_asset_key:
-            graph = _get_governed_step(context.step_context)
+            graph_step = _get_governed_step(context.step_context)
             self._build_intermediate_manager().handle_output(
-                context, encrypt_intermediate_value(graph, obj) if graph else obj
+                context, encrypt_intermediate_value(graph_step, obj) if graph_step else obj
             )
             return
         asset = context.asset_key.path
         name = "/".join(asset)
         partitions = list_context_partitions(context) if context.has_asset_partitions else ()
         step = self._require_governed_step(context.step_context, name)
-        judged = step if step is not None and step.has_permit else None
+        permitted_step = step if step is not None and step.has_permit else None
         pickled = PickledValueStore(context.step_context.instance)
         if not self.are_tables(obj, partitions):
-            if judged is not None and judged.should_seal(name):
+            if permitted_step is not None and permitted_step.should_seal(name):
                 returned = add_indefinite_article(type(obj).__name__)
                 text = (
                     f"The policy requires {name} to be sealed, but only tables can be sealed, and the"
                     f" asset's function returned {returned}."
                 )
-                raise WriteRefused(text, [CodedReason("store_not_sealing", message=text)], judged.answer)
+                raise WriteRefused(
+                    text, [CodedReason("store_not_sealing", message=text)], permitted_step.response
+                )
             # The gate holds the value to its permit, and records it.
             pickled.write(context, obj)
             return
         try:
             values = _split_by_partition(context, name, obj, partitions)
             tables = {AssetPartition(tuple(asset), partition): value for partition, value in values.items()}
-            if judged is None:
+            if permitted_step is None:
                 self._build_store().write_ungoverned(tables, _find_preview(context.step_context) or IN_PLACE)
                 pickled.delete(context)
                 return
             output = StagedOutput(
-                judged,
+                permitted_step,
                 self._build_store(),
                 tables,
                 lambda slot: read_column_declarations(
                     context.step_context, context.asset_key, slot.partition
                 ),
             )
-            with closing(output), mark_errors_after_append(judged):
+            with closing(output), mark_errors_after_append(permitted_step):
                 written = output.write()
-            if not judged.answer.apart or judged.unbound.previews == "allow":
+            if not permitted_step.response.apart or permitted_step.unbound.previews == "allow":
                 # Otherwise, the pickled value is production's.
                 pickled.delete(context)
         except UnwritableError as exc:
-            answer = judged.answer if judged is not None else None
-            raise WriteRefused(f"{name} was not written: {exc}", [exc.cause], answer) from exc
+            response = permitted_step.response if permitted_step is not None else None
+            raise WriteRefused(f"{name} was not written: {exc}", [exc.cause], response) from exc
         except CopyFailedError as exc:
             raise build_store_error(
                 WriteRefused, f"{name} was materialized, but has not been copied to partners yet", exc
@@ -318,8 +320,8 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         except (FileError, ConfigError) as exc:
             raise build_store_error(WriteRefused, f"{name} was not written", exc) from exc
         log_withheld_data(context.log, name, written)
-        metadata = build_materialization_metadata(judged, written) | report_partner_copies(
-            judged, context, name, written
+        metadata = build_materialization_metadata(permitted_step, written) | report_partner_copies(
+            permitted_step, context, name, written
         )
         if len(written) > 1:
             # The records of all would be in the event of each.
@@ -339,12 +341,12 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             if isinstance(value, SealedValue):
                 return decrypt_intermediate_value(_get_governed_step(context.step_context), value)
             return value
-        shown = context.asset_key.to_user_string()
-        with translate_store_errors(ReadRefused, f"Cannot read {shown}", None):
+        display_name = context.asset_key.to_user_string()
+        with translate_store_errors(ReadRefused, f"Cannot read {display_name}", None):
             try:
                 return self._load_asset(context)
             except FileMissingError as exc:
-                raise build_input_missing_error(f"Cannot read {shown}: {exc}", shown) from exc
+                raise build_input_missing_error(f"Cannot read {display_name}: {exc}", display_name) from exc
 
     def kept(self, context: dg.InputContext) -> MeasuredVersion:
         """The version of one partition that is in its place, whether or not a record vouches for it.
@@ -398,10 +400,10 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         if not reader.should_verify(asset):
             instance = get_dagster_instance(context)
             pickled = PickledValueStore(instance).read(context) if instance is not None else {}
-        left = [key for key in partitions if key not in pickled]
+        remaining = [key for key in partitions if key not in pickled]
         tables = (
             (key, store.parse_version(version, partners=asset.partners))
-            for key, version in self._find_versions(context, reader, asset, left)
+            for key, version in self._find_versions(context, reader, asset, remaining)
         )
         return assemble_input_value(context, partitions, tables, reader.step, pickled)
 
@@ -414,14 +416,14 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         for partition in partitions:
             try:
                 if reader.should_verify(asset):
-                    version = reader.read_verified_version(asset, partition, options.get(KEY_OF))
+                    version = reader.read_verified_version(asset, partition, options.get(KEY_PROVIDER))
                     self._on_version_verified(reader, asset, partition, version)
                 else:
                     version = _find_ungoverned_version(
                         asset, partition, _find_preview(_get_step_context(context))
                     )
             except FileMissingError:
-                if not partition or not options.get(MISSING_ALLOWED):
+                if not partition or not options.get(ALLOW_MISSING_PARTITIONS):
                     raise
                 context.log.warning(
                     "Comity: Skipping %s, which is not available yet.",
@@ -441,7 +443,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         return AssetReader(gate=None, step=None, home=self._resolve_node_location())
 
     def _require_governed_step(self, context: StepExecutionContext, name: str) -> GovernedStep | None:
-        """The gate's step, as `Gate.step`. Without a gate, an asset that may be governed raises `WriteRefused`.
+        """The gate's step, as `Gate.get_governed_step`. Without a gate, an asset that may be governed raises `WriteRefused`.
 
         Returns None if the asset may be used ungoverned, as in a project's tests.
         """
@@ -521,11 +523,12 @@ def _split_by_partition(
         return {partitions[0] if partitions else "": obj}
     if is_table_source(obj):
         step, key = context.step_context, context.asset_key
-        belongs = {
-            partition: read_column_declarations(step, key, partition).belongs for partition in partitions
+        partition_filters = {
+            partition: read_column_declarations(step, key, partition).partition_filter
+            for partition in partitions
         }
-        if all(belongs.values()):
-            return split_into_partitions(obj, belongs)
+        if all(partition_filters.values()):
+            return split_into_partitions(obj, partition_filters)
     raise WriteRefused(
         f"{name} is being materialized for {len(partitions)} partitions at once, but Comity cannot split the"
         " returned value by partition. Either return a dict that maps each partition key to a table, or"

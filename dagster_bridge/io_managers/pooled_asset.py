@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.engine_tables import TRIAL
+from comity.dagster_bridge.gate.engine_tables import TRIAL_RESOURCE_KEY
 from comity.dagster_bridge.gate.failures import raise_as_dagster_failures, to_dagster_failure
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import BOUND, CONTENT
@@ -47,7 +47,7 @@ CUTS: Final = "comity/cuts"
 """Materialization metadata for a pooled asset. The date of each site's data cut, or null if the site has no data
 cut."""
 
-_OPTIONS: Final = (
+_SUPPORTED_ASSET_OPTIONS: Final = (
     "automation_condition", "code_version", "deps", "description", "group_name", "key_prefix", "kinds", "metadata",
     "op_tags", "owners", "pool", "retry_policy", "tags",
 )  # fmt: skip
@@ -93,10 +93,10 @@ def pooled_asset(  # every option has a default; nobody gives them by position
     """
     if isinstance(sites, str):
         raise ConfigError(f"`sites` must be a list of members. Use sites=[{sites!r}].")
-    if unknown := options.keys() - _OPTIONS:
+    if unknown := options.keys() - _SUPPORTED_ASSET_OPTIONS:
         raise ConfigError(
             f"pooled_asset() does not accept `{min(unknown)}`. The supported asset options are:"
-            f" {', '.join(_OPTIONS)}."
+            f" {', '.join(_SUPPORTED_ASSET_OPTIONS)}."
         )
     validate_wait_max(wait_max_s or 0.0)
     members = sorted(set(sites))
@@ -114,12 +114,12 @@ def pooled_asset(  # every option has a default; nobody gives them by position
         return dg.MaterializeResult[Any]()
 
     # Dagster 1.12 takes no dot in the key of a dependency.
-    answers = (dg.AssetKey([re.sub(r"\W", "_", site), "answers"]) for site in members)
+    site_keys = (dg.AssetKey([re.sub(r"\W", "_", site), "answers"]) for site in members)
     metadata: Mapping[str, Any] = options.get("metadata") or {}
-    options["deps"] = [*answers, *(options.get("deps") or ())]
+    options["deps"] = [*site_keys, *(options.get("deps") or ())]
     options["metadata"] = {**metadata, PURPOSE_KEY: purpose} if purpose else metadata
-    asked = ", ".join(members) or "all sites that offer the table"
-    options.setdefault("description", f"Pooled from {asked}.\n\n```sql\n{sql}\n```")
+    sites_text = ", ".join(members) or "all sites that offer the table"
+    options.setdefault("description", f"Pooled from {sites_text}.\n\n```sql\n{sql}\n```")
     define: Any = dg.asset
     asset: dg.AssetsDefinition = define(name=name, io_manager_key=io_manager_key, **options)(
         register_pooled_function(run_pooled_query)
@@ -127,7 +127,7 @@ def pooled_asset(  # every option has a default; nobody gives them by position
     return asset
 
 
-def _materialize_pooled_result(wish: PoolOptions, coalition: str, wait_max_s: float | None) -> None:
+def _materialize_pooled_result(request: PoolOptions, coalition: str, wait_max_s: float | None) -> None:
     """Ask as the gate's options say, and store the result as the asset of the current step."""
     context = get_current_step()
     if context is None or is_in_test_mode():
@@ -137,12 +137,12 @@ def _materialize_pooled_result(wish: PoolOptions, coalition: str, wait_max_s: fl
         )
     gate, output = _require_production_gate(context), context.step.step_outputs[0]
     key, manager = output.properties.asset_key, get_output_manager(context, output.name)
-    is_alone = (
+    is_standalone = (
         is_pooled_op(context.op_def)
         and len(context.step.step_outputs) == 1
         and not context.node_handle.parent
     )
-    if key is None or not is_alone or any(list_output_partitions(context, key)):
+    if key is None or not is_standalone or any(list_output_partitions(context, key)):
         raise ConfigError(
             "The asset's op is partitioned or is part of another definition. Use the asset exactly as"
             " pooled_asset() returns it."
@@ -153,8 +153,8 @@ def _materialize_pooled_result(wish: PoolOptions, coalition: str, wait_max_s: fl
             " results. Set `io_manager_key` to a GovernedFilesIOManager or a GovernedDuckDBIOManager."
         )
     options, attempt = gate.options, context.previous_attempt_count
-    wish = replace(
-        wish,
+    request = replace(
+        request,
         purpose=options.purpose.resolve(
             [get_step_asset_id(context, key)], context.dagster_run.tags.get(PURPOSE_KEY, "")
         ),
@@ -164,13 +164,15 @@ def _materialize_pooled_result(wish: PoolOptions, coalition: str, wait_max_s: fl
         # An earlier attempt may have begun its work with other answers.
         run=f"{context.run_id}-{attempt}" if attempt else context.run_id,
     )
-    outcome = _query_sites(context, gate, wish, coalition)
+    outcome = _query_sites(context, gate, request, coalition)
     PickledValueStore(context.instance).delete(build_output_context(context, output.name, None))
     metadata = {
         RECORD: dg.MetadataValue.text(outcome.table_version),
         CONTENT: dg.MetadataValue.text(BOUND),
         QUESTION: dg.MetadataValue.text(outcome.question.question),
-        SITES: dg.MetadataValue.json({site: answer.state for site, answer in outcome.sites.items()}),
+        SITES: dg.MetadataValue.json(
+            {site: site_response.state for site, site_response in outcome.sites.items()}
+        ),
         CUTS: dg.MetadataValue.json(outcome.cut_dates),
     }
     add_partition_metadata(context, key, {"": metadata})
@@ -182,7 +184,7 @@ def _require_production_gate(context: StepExecutionContext) -> Gate:
     if not isinstance(gate, Gate):
         raise ConfigError("These definitions are not governed. Pass them to govern(defs).")
     options = gate.resolve_options(context)
-    if isinstance(options.home, LocalNode) or TRIAL in context.job_def.resource_defs:
+    if isinstance(options.home, LocalNode) or TRIAL_RESOURCE_KEY in context.job_def.resource_defs:
         raise ConfigError(
             "A local development node has no sites to query. Set COMITY_HOME to your organization's node"
             " directory."
@@ -200,13 +202,19 @@ def _require_production_gate(context: StepExecutionContext) -> Gate:
     return gate
 
 
-def _query_sites(context: StepExecutionContext, gate: Gate, wish: PoolOptions, coalition: str) -> PoolResult:
+def _query_sites(
+    context: StepExecutionContext, gate: Gate, request: PoolOptions, coalition: str
+) -> PoolResult:
     from comity.steps.pooling.requester import format_site_state, run_pooled_query
 
     try:
         client = gate.get_client().with_coalition(coalition)
         return run_pooled_query(
-            client, wish, lambda site, answer: context.log.info("Comity: %s", format_site_state(site, answer))
+            client,
+            request,
+            lambda site, site_response: context.log.info(
+                "Comity: %s", format_site_state(site, site_response)
+            ),
         )
     except StepDeferred as exc:
         if "answer_missing" not in exc.codes:

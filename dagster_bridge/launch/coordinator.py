@@ -20,7 +20,7 @@ import dagster as dg
 
 from comity.dagster_bridge.gate.failures import INTENT, NEEDS
 from comity.dagster_bridge.introspection.instance import (
-    OPEN,
+    ACTIVE_STATUSES,
     RunQueueConfig,
     WorkerStatus,
     add_hold_to_settings,
@@ -33,7 +33,7 @@ from comity.dagster_bridge.introspection.instance import (
     with_queue_hold,
 )
 from comity.dagster_bridge.launch.decision import RunDecision, StepDecision
-from comity.dagster_bridge.launch.launcher import HANDED, LAUNCH_S_MAX, GovernedRunLauncher
+from comity.dagster_bridge.launch.launcher import HANDED_OFF, LAUNCH_S_MAX, GovernedRunLauncher
 from comity.dagster_bridge.launch.run_tags_and_log import (
     ASKED_AT_TAG,
     HELD,
@@ -50,19 +50,19 @@ from comity.dagster_bridge.launch.run_tags_and_log import (
     format_tag_time,
     parse_time_tag,
 )
-from comity.node.client import RUNS_ASKED_MAX, CodedReason, HeldRunStatus, NodeError, RunStatusRequest
+from comity.node.client import RUNS_PER_REQUEST_MAX, CodedReason, HeldRunStatus, NodeError, RunStatusRequest
 from comity.node.launching.ticket_tags import build_ticket_tags, is_ticket_tag, read_ticket_from_tags
 from comity.protocol.errors import ConfigError
 
 log = logging.getLogger("comity.dagster_bridge")
 
-LOOK_EVERY_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 """Shortest time between two looks at held runs, however often the queue is read."""
-ASK_AGAIN_S_MIN: Final = 10
-ASK_AGAIN_S_MAX: Final = 600
+RELAUNCH_DELAY_S_MIN: Final = 10
+RELAUNCH_DELAY_S_MAX: Final = 600
 """Pauses before a held run is launched again, if the node does not know it (the node was down) or an input is missing.
 The pause grows with the time that the run waits. Once the input exists, the shortest pause is enough."""
-COMPARE_EVERY_S: Final = 60.0
+RECONCILE_INTERVAL_S: Final = 60.0
 """How often the node is told about held runs whose end it missed: it was down, or somebody ended the runs by force."""
 EQUAL_RUNS_MAX: Final = 64
 """Most runs with the same intents that are searched for a run that goes first. If there are more, a run may find out
@@ -84,15 +84,15 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._looked_at = float("-inf")
-        self._compared_at = float("-inf")
+        self._polled_at = float("-inf")
+        self._reconciled_at = float("-inf")
         self._cursor: str | None = None
-        self._is_daemons = False
+        self._is_in_daemon = False
 
     @property
     def dequeue_interval_seconds(self) -> int:
         """Dagster's own setting. Dagster reads it only to make the queue's daemon, so this is the daemon's object."""
-        self._is_daemons = True
+        self._is_in_daemon = True
         return super().dequeue_interval_seconds
 
     def get_run_queue_config(self) -> RunQueueConfig:
@@ -101,8 +101,8 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
         In the daemon, this also looks at the held runs first.
         """
         now = time.monotonic()
-        if self._is_daemons and now - self._looked_at >= LOOK_EVERY_S:
-            self._looked_at = now
+        if self._is_in_daemon and now - self._polled_at >= POLL_INTERVAL_S:
+            self._polled_at = now
             self.poll_runs(time.time())
         if self.has_instance:
             add_hold_to_settings(self._instance, HOLD_TAG, HELD)
@@ -118,8 +118,8 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
         if launcher is None:
             return
         self._poll_held_runs(launcher, now)
-        if now - self._compared_at >= COMPARE_EVERY_S:
-            self._compared_at = now
+        if now - self._reconciled_at >= RECONCILE_INTERVAL_S:
+            self._reconciled_at = now
             self._report_finished_held_runs(launcher)
         for run in list_oldest_runs(self._instance, [dg.DagsterRunStatus.STARTING], {}, STARTING_MAX):
             with _log_and_suppress_errors(run):
@@ -131,16 +131,16 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
         if run is None or run.status != dg.DagsterRunStatus.QUEUED or HOLD_TAG not in run.tags:
             return super().cancel_run(run_id)
         if run.tags[HOLD_TAG] == HELD:
-            standing = _fetch_run_statuses(launcher, [run]).get(run_id) if launcher is not None else None
-            decision = _build_hold_decision(run, standing)
+            run_status = _fetch_run_statuses(launcher, [run]).get(run_id) if launcher is not None else None
+            decision = _build_hold_decision(run, run_status)
             message = f"The run was canceled while it was on hold. {describe_run_decision(decision)}"
             log_run_event(self._instance, run, message, build_run_decision_metadata(decision), type(self))
-        cancelled = super().cancel_run(run_id)
-        if cancelled:
+        canceled = super().cancel_run(run_id)
+        if canceled:
             self._instance.add_run_tags(run_id, build_hold_ended_tags(run.tags))
         if launcher is not None:
             launcher.notify_run_ended(run_id)
-        return cancelled
+        return canceled
 
     def _get_governed_launcher(self) -> GovernedRunLauncher | None:
         launcher: object = self._instance.run_launcher
@@ -150,29 +150,29 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
 
     def _poll_held_runs(self, launcher: GovernedRunLauncher, now: float) -> None:
         runs = list_oldest_runs(
-            self._instance, [dg.DagsterRunStatus.QUEUED], {HOLD_TAG: HELD}, RUNS_ASKED_MAX, self._cursor
+            self._instance, [dg.DagsterRunStatus.QUEUED], {HOLD_TAG: HELD}, RUNS_PER_REQUEST_MAX, self._cursor
         )
         # Each look takes one page, and starts again after the last page, so every held run is looked at.
-        self._cursor = runs[-1].run_id if len(runs) == RUNS_ASKED_MAX else None
+        self._cursor = runs[-1].run_id if len(runs) == RUNS_PER_REQUEST_MAX else None
         if not runs:
             return
-        standings = _fetch_run_statuses(launcher, runs)
+        run_statuses = _fetch_run_statuses(launcher, runs)
         for run in runs:
             with _log_and_suppress_errors(run):
-                self._update_held_run(launcher, run, standings.get(run.run_id), now)
+                self._update_held_run(launcher, run, run_statuses.get(run.run_id), now)
 
     def _update_held_run(
-        self, launcher: GovernedRunLauncher, run: dg.DagsterRun, standing: HeldRunStatus | None, now: float
+        self, launcher: GovernedRunLauncher, run: dg.DagsterRun, run_status: HeldRunStatus | None, now: float
     ) -> None:
-        since = parse_time_tag(run.tags, HELD_SINCE_TAG, now, NEVER)
-        if since == NEVER:
+        held_since = parse_time_tag(run.tags, HELD_SINCE_TAG, now, NEVER)
+        if held_since == NEVER:
             # No launcher of Comity held this run. From now on it counts as held and asked for.
-            since = int(now)
-            tags = {HELD_SINCE_TAG: format_tag_time(since), ASKED_AT_TAG: format_tag_time(since)}
+            held_since = int(now)
+            tags = {HELD_SINCE_TAG: format_tag_time(held_since), ASKED_AT_TAG: format_tag_time(held_since)}
             self._instance.add_run_tags(run.run_id, tags)
             return
-        if now - since > launcher.hold_max_s:
-            decision = _build_hold_decision(run, standing)
+        if now - held_since > launcher.hold_max_s:
+            decision = _build_hold_decision(run, run_status)
             message = (
                 f"The run exceeded the maximum hold time of {launcher.hold_max_s} s."
                 f" {describe_run_decision(decision)}"
@@ -181,25 +181,26 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
             log_run_event(self._instance, run, message, build_run_decision_metadata(decision), type(self))
             fail_run_without_retry(self._instance, run, message)
             launcher.notify_run_ended(run.run_id)
-        elif standing is None:
+        elif run_status is None:
             return
-        elif standing.ticket and standing.ticket != read_ticket_from_tags(run.tags):
+        elif run_status.ticket and run_status.ticket != read_ticket_from_tags(run.tags):
             # Somebody has put their name to this run. Steps read the ticket from the tags, too. Dagster cannot remove a
             # tag, so the other parts of a longer ticket become empty.
-            before = {key: "" for key in run.tags if is_ticket_tag(key)}
+            cleared_tags = {key: "" for key in run.tags if is_ticket_tag(key)}
             self._update_run_tags(
-                run, before | build_ticket_tags(base64.b64decode(standing.ticket)) | build_released_tags()
+                run,
+                cleared_tags | build_ticket_tags(base64.b64decode(run_status.ticket)) | build_released_tags(),
             )
-        elif standing.standing == "withdrawn":
-            self._cancel_withdrawn_run(launcher, run, standing)
-        elif _should_release_run(run, standing, since, now):
+        elif run_status.standing == "withdrawn":
+            self._cancel_withdrawn_run(launcher, run, run_status)
+        elif _should_release_run(run, run_status, held_since, now):
             first = self._find_active_duplicate_run(run)
             message = f"Waiting for run {first}, which materializes the same assets under the same decision."
             self._update_run_tags(
                 run, build_duplicate_run_tags(first, message) if first else build_released_tags()
             )
-        elif standing.standing != "unknown":
-            self._update_run_tags(run, build_hold_tags(_build_hold_decision(run, standing), since))
+        elif run_status.standing != "unknown":
+            self._update_run_tags(run, build_hold_tags(_build_hold_decision(run, run_status), held_since))
 
     def _update_run_tags(self, run: dg.DagsterRun, tags: Mapping[str, str]) -> None:
         """Write tags to a run if they change anything."""
@@ -209,7 +210,11 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
     def _find_active_duplicate_run(self, run: dg.DagsterRun) -> str:
         """The released run with the same intents that has not ended, if there is one: a permit is for one run."""
         intents = run.tags.get(INTENT)
-        others = list_oldest_runs(self._instance, OPEN, {INTENT: intents}, EQUAL_RUNS_MAX) if intents else ()
+        others = (
+            list_oldest_runs(self._instance, ACTIVE_STATUSES, {INTENT: intents}, EQUAL_RUNS_MAX)
+            if intents
+            else ()
+        )
         for other in others:
             is_held = other.status == dg.DagsterRunStatus.QUEUED and other.tags.get(HOLD_TAG) == HELD
             if other.run_id != run.run_id and not is_held:
@@ -217,10 +222,10 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
         return ""
 
     def _cancel_withdrawn_run(
-        self, launcher: GovernedRunLauncher, run: dg.DagsterRun, standing: HeldRunStatus
+        self, launcher: GovernedRunLauncher, run: dg.DagsterRun, run_status: HeldRunStatus
     ) -> None:
         """End a run whose intent was withdrawn. If it were launched again, all members would be asked again."""
-        decision = _build_hold_decision(run, standing)
+        decision = _build_hold_decision(run, run_status)
         message = "Comity: An intent that this run was waiting on has been withdrawn at the node."
         self._instance.add_run_tags(run.run_id, build_hold_ended_tags(run.tags))
         log_run_event(self._instance, run, message, build_run_decision_metadata(decision), type(self))
@@ -229,10 +234,10 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
 
     def _report_finished_held_runs(self, launcher: GovernedRunLauncher) -> None:
         try:
-            remembered = launcher.get_client().list_held_runs()
+            held_run_ids = launcher.get_client().list_held_runs()
         except (NodeError, ConfigError):
             return
-        for run in find_finished_runs(self._instance, remembered):
+        for run in find_finished_runs(self._instance, held_run_ids):
             self._instance.add_run_tags(run.run_id, build_hold_ended_tags(run.tags))
             launcher.notify_run_ended(run.run_id)
 
@@ -243,7 +248,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
         age = now - get_last_event_time(self._instance, run)
         if age <= LAUNCH_S_MAX:
             return
-        if run.tags.get(LAUNCH_TAG) != HANDED:
+        if run.tags.get(LAUNCH_TAG) != HANDED_OFF:
             if self._is_run_unchanged(run):
                 message = "Comity: The launch of this run was interrupted and will be retried."
                 log_run_event(self._instance, run, message, {}, type(self))
@@ -287,43 +292,43 @@ def _fetch_run_statuses(
 ) -> Mapping[str, HeldRunStatus]:
     """The standing of each run at the node, by run id; empty if the node cannot be asked."""
     try:
-        answers = launcher.get_client().get_run_statuses(RunStatusRequest([run.run_id for run in runs]))
+        responses = launcher.get_client().get_run_statuses(RunStatusRequest([run.run_id for run in runs]))
     except (NodeError, ConfigError):
         return {}
-    return {answer.run: answer for answer in answers}
+    return {response.run: response for response in responses}
 
 
-def _should_release_run(run: dg.DagsterRun, standing: HeldRunStatus, since: int, now: float) -> bool:
+def _should_release_run(run: dg.DagsterRun, run_status: HeldRunStatus, held_since: int, now: float) -> bool:
     """Whether a held run leaves the queue.
 
-    A decided run leaves at once, and a `ready` run `ASK_AGAIN_S_MIN` after it last asked. A run that is unknown, or
-    waits with a step that has no intent, leaves when `_is_due`.
+    A decided run leaves at once, and a `ready` run `RELAUNCH_DELAY_S_MIN` after it last asked. A run that is unknown, or
+    waits with a step that has no intent, leaves when `_is_relaunch_due`.
     """
-    match standing.standing:
+    match run_status.standing:
         case "decided":
             return True
         case "ready":
-            return now - parse_time_tag(run.tags, ASKED_AT_TAG, now, since) >= ASK_AGAIN_S_MIN
+            return now - parse_time_tag(run.tags, ASKED_AT_TAG, now, held_since) >= RELAUNCH_DELAY_S_MIN
         case "waits":
             # The maker of an input may not have told this node about it. The node is asked again at the launch.
-            return any(not step.intent for step in standing.steps.values()) and _is_relaunch_due(
-                run, since, now
+            return any(not step.intent for step in run_status.steps.values()) and _is_relaunch_due(
+                run, held_since, now
             )
         case _:
-            return _is_relaunch_due(run, since, now)
+            return _is_relaunch_due(run, held_since, now)
 
 
-def _is_relaunch_due(run: dg.DagsterRun, since: int, now: float) -> bool:
+def _is_relaunch_due(run: dg.DagsterRun, held_since: int, now: float) -> bool:
     """Whether the pause since a run last asked is over: half of its time on hold, within the two limits."""
-    pause = min(max(ASK_AGAIN_S_MIN, (now - since) / 2), ASK_AGAIN_S_MAX)
-    return now - parse_time_tag(run.tags, ASKED_AT_TAG, now, since) >= pause
+    delay = min(max(RELAUNCH_DELAY_S_MIN, (now - held_since) / 2), RELAUNCH_DELAY_S_MAX)
+    return now - parse_time_tag(run.tags, ASKED_AT_TAG, now, held_since) >= delay
 
 
-def _build_hold_decision(run: dg.DagsterRun, standing: HeldRunStatus | None) -> RunDecision:
+def _build_hold_decision(run: dg.DagsterRun, run_status: HeldRunStatus | None) -> RunDecision:
     """The decision about a held run: from the node's answer now, or from the tags that were written at the hold."""
-    if standing is not None and standing.steps:
+    if run_status is not None and run_status.steps:
         return RunDecision(
-            "hold", tuple(StepDecision(step, answer) for step, answer in sorted(standing.steps.items()))
+            "hold", tuple(StepDecision(step, response) for step, response in sorted(run_status.steps.items()))
         )
     cause = CodedReason(run.tags.get(REASON_TAG, "undecided"), message=run.tags.get(NEEDS, ""))
     return RunDecision("hold", causes=(cause,))

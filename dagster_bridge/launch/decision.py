@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 from comity.node.client import CodedReason, ExplainResponse, LaunchResponse, StepResponse
 from comity.node.client.step_schemas import StepOutcome
 from comity.protocol.serialization.name_escaping import AssetPartitionKey
-from comity.steps.lifecycle.permit_requests import PERMITTED, UNDECIDED
+from comity.steps.lifecycle.permit_requests import PERMITTED_OUTCOMES, UNDECIDED_OUTCOMES
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.introspection.launch_facts import LaunchFacts, PlannedStep
 
 RunAction: TypeAlias = Literal["proceed", "narrow", "hold", "refuse"]
 
-_DECIDING: Final[Mapping[RunAction, tuple[str, ...]]] = {
+_DECISIVE_OUTCOMES: Final[Mapping[RunAction, tuple[str, ...]]] = {
     "proceed": ("restrict",),
     "narrow": ("refuse",),
-    "hold": UNDECIDED,
+    "hold": UNDECIDED_OUTCOMES,
     "refuse": ("refuse",),
 }
 """By decision: the answers about units that lead to it."""
@@ -33,16 +33,16 @@ class StepDecision:
     """The node's answer about one unit of work. `foreseen`: from a dry run here, before the unit's inputs exist."""
 
     unit: str
-    answer: StepResponse | ExplainResponse
+    response: StepResponse | ExplainResponse
 
     @property
     def is_predicted(self) -> bool:
-        return isinstance(self.answer, ExplainResponse)
+        return isinstance(self.response, ExplainResponse)
 
     @property
     def intent(self) -> str:
         """The intent that was filed; empty if none was filed."""
-        return "" if isinstance(self.answer, ExplainResponse) else self.answer.intent
+        return "" if isinstance(self.response, ExplainResponse) else self.response.intent
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +58,7 @@ class RunDecision:
         facts: the facts of the run, if the node was asked about them.
     """
 
-    word: RunAction
+    action: RunAction
     steps: tuple[StepDecision, ...] = ()
     slots: frozenset[AssetPartitionKey] = frozenset()
     waiting: frozenset[AssetPartitionKey] = frozenset()
@@ -69,24 +69,27 @@ class RunDecision:
     @property
     def outcome(self) -> StepOutcome:
         """The outcome in the words of a vote."""
-        outcomes = {step.answer.outcome for step in self.steps if not step.is_predicted}
-        if self.word == "proceed":
+        outcomes = {step.response.outcome for step in self.steps if not step.is_predicted}
+        if self.action == "proceed":
             return "restrict" if "restrict" in outcomes else "execute"
-        if self.word == "narrow":
+        if self.action == "narrow":
             return "restrict"
-        return "defer" if self.word == "hold" else "refuse"
+        return "defer" if self.action == "hold" else "refuse"
 
     def list_causes(self) -> list[CodedReason]:
         """The causes of the run and of all units, each once. First come those that led to the decision."""
-        deciding = _DECIDING[self.word]
-        steps = sorted(self.steps, key=lambda reply: reply.answer.outcome not in deciding)
+        decisive_outcomes = _DECISIVE_OUTCOMES[self.action]
+        steps = sorted(self.steps, key=lambda reply: reply.response.outcome not in decisive_outcomes)
         return _deduplicate_reasons(
-            (*self.causes, *(cause for step in steps for cause in step.answer.causes))
+            (*self.causes, *(cause for step in steps for cause in step.response.causes))
         )
 
     def list_needs(self) -> list[CodedReason]:
         return _deduplicate_reasons(
-            need for step in self.steps if step.answer.outcome in UNDECIDED for need in step.answer.needs
+            need
+            for step in self.steps
+            if step.response.outcome in UNDECIDED_OUTCOMES
+            for need in step.response.needs
         )
 
 
@@ -103,7 +106,7 @@ def build_refusal_decision(code: str, message: str) -> RunDecision:
     return RunDecision("refuse", causes=(CodedReason(code, message=message),))
 
 
-def decide_run(facts: LaunchFacts, answer: LaunchResponse) -> RunDecision:
+def decide_run(facts: LaunchFacts, response: LaunchResponse) -> RunDecision:
     """Decide about a run from the node's answers about its units.
 
     The run waits as long as anything that can be asked for now is undecided. Refused outputs, and outputs that a dry
@@ -111,16 +114,16 @@ def decide_run(facts: LaunchFacts, answer: LaunchResponse) -> RunDecision:
     nothing back, because results that are made meanwhile may lift it. If a step is permitted without some outputs, only
     because something is missing for them, these outputs are asked for separately.
     """
-    now = {unit.name: reply for unit, reply in zip(facts.ready_steps, answer.steps, strict=True)}
-    later = {unit.name: reply for unit, reply in zip(facts.dependent_steps, answer.later, strict=True)}
+    now = {unit.name: reply for unit, reply in zip(facts.ready_steps, response.steps, strict=True)}
+    later = {unit.name: reply for unit, reply in zip(facts.dependent_steps, response.later, strict=True)}
     replies: dict[str, StepResponse | ExplainResponse] = {**later, **now}
-    steps = tuple(StepDecision(unit.name, replies[unit.name]) for unit in facts.units if unit.name in replies)
-    if any(reply.outcome in UNDECIDED for reply in now.values()):
-        return RunDecision("hold", steps, held_already=answer.held_already)
-    everything = {slot for unit in facts.units for slot in unit.output_partitions}
+    steps = tuple(StepDecision(unit.name, replies[unit.name]) for unit in facts.steps if unit.name in replies)
+    if any(reply.outcome in UNDECIDED_OUTCOMES for reply in now.values()):
+        return RunDecision("hold", steps, held_already=response.held_already)
+    all_slots = {slot for unit in facts.steps for slot in unit.output_partitions}
     permitted: set[AssetPartitionKey] = set()
     waiting: set[AssetPartitionKey] = set()
-    for unit in facts.units:
+    for unit in facts.steps:
         if unit.name in now:
             permitted |= _get_permitted_partitions(unit, now[unit.name])
             waiting |= {
@@ -128,39 +131,39 @@ def decide_run(facts: LaunchFacts, answer: LaunchResponse) -> RunDecision:
                 for output in now[unit.name].left_waiting
             }
         else:
-            group = permitted if unit.inside <= permitted else waiting
+            group = permitted if unit.in_run_inputs <= permitted else waiting
             group |= _predict_permitted_partitions(unit, later.get(unit.name), permitted | waiting)
-    if everything <= permitted:
+    if all_slots <= permitted:
         return RunDecision("proceed", steps)
     if not permitted:
         return RunDecision("refuse", steps)
     return RunDecision("narrow", steps, frozenset(permitted), frozenset(waiting))
 
 
-def _get_permitted_partitions(unit: PlannedStep, answer: StepResponse) -> frozenset[AssetPartitionKey]:
-    if answer.outcome == "ungoverned":
+def _get_permitted_partitions(unit: PlannedStep, response: StepResponse) -> frozenset[AssetPartitionKey]:
+    if response.outcome == "ungoverned":
         return unit.output_partitions
-    if answer.outcome not in PERMITTED:
+    if response.outcome not in PERMITTED_OUTCOMES:
         return frozenset()
     listed = {
         AssetPartitionKey(output.asset, output.partition).strip_member()
-        for output in answer.outputs
-        if output.mode in PERMITTED
+        for output in response.outputs
+        if output.mode in PERMITTED_OUTCOMES
     }
     return unit.output_partitions & listed
 
 
 def _predict_permitted_partitions(
-    unit: PlannedStep, answer: ExplainResponse | None, permitted: set[AssetPartitionKey]
+    unit: PlannedStep, response: ExplainResponse | None, permitted: set[AssetPartitionKey]
 ) -> frozenset[AssetPartitionKey]:
     """All outputs of a later unit if its inputs can be made and no refusal is foreseen; otherwise none."""
-    is_refused = answer is not None and answer.outcome == "refuse"
-    return unit.output_partitions if unit.inside <= permitted and not is_refused else frozenset()
+    is_refused = response is not None and response.outcome == "refuse"
+    return unit.output_partitions if unit.in_run_inputs <= permitted and not is_refused else frozenset()
 
 
-def _deduplicate_reasons(terms: Iterable[CodedReason]) -> list[CodedReason]:
+def _deduplicate_reasons(reasons: Iterable[CodedReason]) -> list[CodedReason]:
     distinct: list[CodedReason] = []
-    for term in terms:
-        if term not in distinct:
-            distinct.append(term)
+    for reason in reasons:
+        if reason not in distinct:
+            distinct.append(reason)
     return distinct

@@ -63,7 +63,7 @@ from comity.dagster_bridge.launch.run_tags_and_log import (
     PERMITTED,
     REASON_TAG,
     RELEASED,
-    RUNS_NAMED_MAX,
+    RUNS_LISTED_MAX,
     build_decision_tags,
     build_duplicate_run_tags,
     build_hold_ended_tags,
@@ -91,39 +91,39 @@ from comity.protocol.errors import ConfigError
 from comity.steps.node_access.governed_assets import may_be_governed, read_governed_assets
 from comity.steps.node_access.launch_tickets import select_credential_or_ticket
 from comity.steps.node_access.node_location import (
-    NO_NODE,
+    NO_NODE_MESSAGE,
     NodeLocation,
     create_node_client,
     find_configured_node,
 )
-from comity.steps.node_access.preview_selection import PREVIEW
+from comity.steps.node_access.preview_selection import PREVIEW_PREFIX
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.introspection.instance import Workspace
 
-ASK_WAIT_S: Final = 4.0
+DECISION_WAIT_S: Final = 4.0
 """How long a launch waits for decisions. Members that are online have voted by then. If votes are missing, the run is
 held."""
-ASK_TIMEOUT_S: Final = 10.0
-"""How much longer than `ASK_WAIT_S` a node may take. The queue's daemon launches one run after the other."""
+REQUEST_TIMEOUT_S: Final = 10.0
+"""How much longer than `DECISION_WAIT_S` a node may take. The queue's daemon launches one run after the other."""
 LAUNCH_S_MAX: Final = 60.0
 """Longest time from the queue to the inner launcher. After that, the launch counts as interrupted and can begin again.
 A slower launch then finds that the run is no longer its own."""
-GOING_MAX: Final = 256
+ACTIVE_RUNS_MAX: Final = 256
 """Most other runs that are named to the node: the newest ones, far more than a queue lets run at once."""
 
 DECIDING: Final = "deciding"
-HANDED: Final = "handed"
+HANDED_OFF: Final = "handed"
 """Beginnings of the launch tag: the run is being decided (a random id of the launch follows), or it was handed to the
 inner launcher."""
 
-ONLY_TOGETHER: Final = (
+NOT_SUBSETTABLE_HINT: Final = (
     "The step's function can only materialize all of its assets at once. To materialize just the permitted"
     " assets, set can_subset=True or use a separate function for each asset."
 )
 """Advice if a part of a run is permitted, but cannot be made without the rest."""
 
-_RECURRING: Final = (
+_AUTOMATED_RUN_TAGS: Final = (
     "dagster/schedule_name",
     "dagster/sensor_name",
     "dagster/from_automation_condition",
@@ -133,7 +133,7 @@ _RECURRING: Final = (
 _RETRY_TAG: Final = "dagster/retry_number"
 """Dagster's own, on the re-executions that its daemon starts."""
 
-_INNER: Final[Mapping[str, Any]] = {"module": "dagster", "class": "DefaultRunLauncher", "config": {}}
+_DEFAULT_INNER: Final[Mapping[str, Any]] = {"module": "dagster", "class": "DefaultRunLauncher", "config": {}}
 
 
 class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
@@ -191,7 +191,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             "config": dg.Field(dg.Permissive(), is_required=False, description="That launcher's config."),  # type: ignore[no-untyped-call]
         }
         return {
-            "inner": dg.Field(dg.Shape(inner), is_required=False, default_value=dict(_INNER)),  # type: ignore[no-untyped-call]
+            "inner": dg.Field(dg.Shape(inner), is_required=False, default_value=dict(_DEFAULT_INNER)),  # type: ignore[no-untyped-call]
             "home": dg.Field(
                 dg.StringSource,
                 is_required=False,
@@ -213,7 +213,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
 
     @classmethod
     def from_config_value(cls, inst_data: ConfigurableClassData, config_value: Mapping[str, Any]) -> Self:
-        inner = config_value.get("inner", _INNER)
+        inner = config_value.get("inner", _DEFAULT_INNER)
         home = config_value.get("home")
         limits = {name: config_value[name] for name in ("hold_max_s", "start_max_s") if name in config_value}
         return cls(
@@ -248,11 +248,11 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
 
     def home(self) -> Path:
         """The node directory. Raises: ConfigError: none is named; a worker has none."""
-        if not isinstance(place := find_configured_node(self._home), Path):
+        if not isinstance(node_location := find_configured_node(self._home), Path):
             raise ConfigError(
                 f"No node directory is configured. Set {HOME_VARIABLE} or the run launcher's `home` option."
             )
-        return place
+        return node_location
 
     def register_instance(self, instance: Any) -> None:
         super().register_instance(instance)
@@ -297,7 +297,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         Raises:
             ConfigError: no node is named, or its token cannot be read.
         """
-        return create_node_client(self.resolve_node_location(), ASK_TIMEOUT_S)
+        return create_node_client(self.resolve_node_location(), REQUEST_TIMEOUT_S)
 
     def resolve_node_location(self) -> NodeLocation:
         """The node's home or, for a worker, its access to the node.
@@ -305,17 +305,19 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         Raises:
             ConfigError: no node is named, or two are.
         """
-        place = find_configured_node(self._home)
-        if place is None:
-            raise ConfigError(f"{NO_NODE} You can also set the run launcher's `home` option in dagster.yaml.")
-        return place
+        node_location = find_configured_node(self._home)
+        if node_location is None:
+            raise ConfigError(
+                f"{NO_NODE_MESSAGE} You can also set the run launcher's `home` option in dagster.yaml."
+            )
+        return node_location
 
     def launch_run(self, context: LaunchRunContext) -> None:
         """Ask the node for a run, and launch it, hold it, narrow it or end it."""
         run = context.dagster_run
         instance = self._instance
-        mark = f"{DECIDING} {secrets.token_hex(8)}"
-        instance.add_run_tags(run.run_id, {LAUNCH_TAG: mark})
+        launch_marker = f"{DECIDING} {secrets.token_hex(8)}"
+        instance.add_run_tags(run.run_id, {LAUNCH_TAG: launch_marker})
         tag_run_with_preview(instance, run)
         decision = self._decide_run(run, context.workspace)
         current = instance.get_run_by_id(run.run_id)
@@ -326,10 +328,10 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             if current is not None and current.is_finished:
                 instance.add_run_tags(run.run_id, build_hold_ended_tags(current.tags))
             return
-        if current.tags.get(LAUNCH_TAG) != mark:
+        if current.tags.get(LAUNCH_TAG) != launch_marker:
             # This launch took so long that another process launches the run now.
             return
-        match decision.word:
+        match decision.action:
             case "proceed":
                 self._launch_permitted_run(context, current, decision)
             case "narrow" if decision.facts is not None and context.workspace:
@@ -340,10 +342,10 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
                 self._refuse_run(current, decision)
 
     def _decide_run(self, run: dg.DagsterRun, workspace: Workspace | None) -> RunDecision:
-        described = load_graph_and_metadata(run, workspace)
-        if described is None:
+        graph_info = load_graph_and_metadata(run, workspace)
+        if graph_info is None:
             return PROCEED
-        graph, metadata = described
+        graph, metadata = graph_info
         try:
             gate = read_gate_facts(metadata)
             if gate is None:
@@ -372,7 +374,9 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             governed = read_governed_assets(self.resolve_node_location())
         except ConfigError as exc:
             return build_hold_decision("config_wrong", str(exc))
-        if governed is not None and not governed.is_enforced_for_step(facts.output_assets, facts.origins):
+        if governed is not None and not governed.is_enforced_for_step(
+            facts.output_assets, facts.upstream_assets
+        ):
             return PROCEED
         if gate is None and governed is None:
             return build_hold_decision(
@@ -384,20 +388,20 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         if gate.asks_at_step or not facts.ready_steps:
             return PROCEED
         try:
-            form = _build_launch_request(self._instance, run, gate, facts, holds=self._can_hold_runs())
+            request = _build_launch_request(self._instance, run, gate, facts, holds=self._can_hold_runs())
         except ConfigError as exc:
             return build_refusal_decision("facts_invalid", str(exc))
-        return replace(self._request_decision(form, facts), facts=facts)
+        return replace(self._request_decision(request, facts), facts=facts)
 
-    def _request_decision(self, form: LaunchRequest, facts: LaunchFacts) -> RunDecision:
+    def _request_decision(self, request: LaunchRequest, facts: LaunchFacts) -> RunDecision:
         try:
-            answer = self.get_client().submit_launch(form)
-            if (len(answer.steps), len(answer.later)) != (len(form.steps), len(form.later)):
+            response = self.get_client().submit_launch(request)
+            if (len(response.steps), len(response.later)) != (len(request.steps), len(request.later)):
                 raise InvalidResponseError(
                     "The node did not return a decision for every step. It is probably running a different"
                     " version of Comity."
                 )
-            return decide_run(facts, answer)
+            return decide_run(facts, response)
         except (NotPermittedError, InvalidRequestError) as exc:
             return build_refusal_decision(exc.code, str(exc))
         except NodeError as exc:
@@ -410,7 +414,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         self, context: LaunchRunContext, run: dg.DagsterRun, decision: RunDecision
     ) -> None:
         tags = (
-            {LAUNCH_TAG: HANDED}
+            {LAUNCH_TAG: HANDED_OFF}
             | build_hold_ended_tags(run.tags)
             | build_restore_retry_tags(self._instance, run)
         )
@@ -454,9 +458,9 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             # run instead.
             self.notify_run_ended(decision.held_already)
         now = int(time.time())
-        since = parse_time_tag(run.tags, HELD_SINCE_TAG, now, now)
+        held_since = parse_time_tag(run.tags, HELD_SINCE_TAG, now, now)
         self._instance.add_run_tags(
-            run.run_id, build_hold_tags(decision, since) | {ASKED_AT_TAG: format_tag_time(now)}
+            run.run_id, build_hold_tags(decision, held_since) | {ASKED_AT_TAG: format_tag_time(now)}
         )
         requeue_run(self._instance, run)
 
@@ -480,7 +484,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         if not any(step.intent for step in decision.steps):
             # `comity why` knows the causes only from here.
             assets = decision.facts.output_assets if decision.facts is not None else ()
-            codes = [term.code for term in decision.list_causes()]
+            codes = [cause.code for cause in decision.list_causes()]
             with contextlib.suppress(NodeError, ConfigError):
                 self.get_client().report_refusal(
                     RefusalRequest(run.run_id, "", sorted(assets), describe_run_decision(decision), codes)
@@ -505,12 +509,12 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         waiting = split_into_run_parts(facts, decision.waiting)
         created = create_replacement_runs(self._instance, run, workspace, (*parts, *waiting))
         if not created:
-            advice = "" if (*parts, *waiting) else f" {ONLY_TOGETHER}"
+            advice = "" if (*parts, *waiting) else f" {NOT_SUBSETTABLE_HINT}"
             self._fail_run(run, decision, f"{describe_run_decision(decision)}{advice}")
             return
         links = {
             f"comity/run_{number}": dg.MetadataValue.dagster_run(run_id)
-            for number, run_id in enumerate(created[:RUNS_NAMED_MAX])
+            for number, run_id in enumerate(created[:RUNS_LISTED_MAX])
         }
         self._instance.add_run_tags(
             run.run_id,
@@ -522,8 +526,8 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         for run_id in created:
             # Submit before this run is ended. If the process ends in between, the launch begins again and finds the new
             # runs submitted.
-            known = self._instance.get_run_by_id(run_id)
-            if known is not None and known.status == dg.DagsterRunStatus.NOT_STARTED:
+            new_run = self._instance.get_run_by_id(run_id)
+            if new_run is not None and new_run.status == dg.DagsterRunStatus.NOT_STARTED:
                 self._instance.submit_run(run_id, workspace)
         self._instance.report_run_canceled(
             run,
@@ -560,7 +564,7 @@ def _describe_replacement_runs(permitted: list[str], waiting: list[str]) -> str:
 def _build_launch_request(
     instance: dg.DagsterInstance, run: dg.DagsterRun, gate: GateFacts, facts: LaunchFacts, *, holds: bool
 ) -> LaunchRequest:
-    preview = resolve_preview(run, gate.credential if gate.credential.startswith(PREVIEW) else "")
+    preview = resolve_preview(run, gate.credential if gate.credential.startswith(PREVIEW_PREFIX) else "")
     credential, ticket = select_credential_or_ticket(
         preview or gate.credential, read_ticket_from_tags(run.tags)
     )
@@ -583,12 +587,12 @@ def _build_launch_request(
         configuration=hash_run_config(run),
         going=[
             run_id
-            for run_id in list_in_progress_run_ids(instance, {HOLD_TAG: RELEASED}, GOING_MAX)
+            for run_id in list_in_progress_run_ids(instance, {HOLD_TAG: RELEASED}, ACTIVE_RUNS_MAX)
             if run_id != run.run_id
         ],
         recurring=_is_automated_run(run),
         holds=holds,
-        wait_s=ASK_WAIT_S,
+        wait_s=DECISION_WAIT_S,
         sources=gate.sources.select_assets(sorted(facts.output_assets)),
     )
 
@@ -598,5 +602,5 @@ def _is_automated_run(run: dg.DagsterRun) -> bool:
 
     Dagster copies a schedule's tags to a re-execution that a person starts, so the tags alone do not say it.
     """
-    by_hand = run.parent_run_id is not None and _RETRY_TAG not in run.tags and not get_replaced_run_id(run)
-    return not by_hand and any(run.tags.get(tag) for tag in _RECURRING)
+    is_manual = run.parent_run_id is not None and _RETRY_TAG not in run.tags and not get_replaced_run_id(run)
+    return not is_manual and any(run.tags.get(tag) for tag in _AUTOMATED_RUN_TAGS)

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from comity.dagster_bridge.introspection.internals import AssetGraph
     from comity.dagster_bridge.introspection.launch_facts import LaunchFacts
 
-OWN_PREFIX: Final = "comity/"
+COMITY_TAG_PREFIX: Final = "comity/"
 _SYSTEM_PREFIX: Final = ".dagster/"
 
 
@@ -55,13 +55,15 @@ def split_into_run_parts(facts: LaunchFacts, slots: frozenset[AssetPartitionKey]
     Assets that Dagster makes only together stay together or are left out. Consecutive partitions with the same assets
     are one part.
     """
-    keys = {name: key for unit in facts.units for name, key in unit.keys.items()}
+    keys = {name: key for unit in facts.steps for name, key in unit.keys.items()}
     in_run = frozenset(keys.values())
     selections: list[tuple[str, frozenset[dg.AssetKey]]] = []
     for partition in facts.partitions or ("",):
-        wanted = {key for name, key in keys.items() if (name, partition) in slots or (name, "") in slots}
-        whole = (key for key in wanted if facts.graph.get(key).execution_set_asset_keys & in_run <= wanted)
-        selections.append((partition, frozenset(whole)))
+        selected = {key for name, key in keys.items() if (name, partition) in slots or (name, "") in slots}
+        executable = (
+            key for key in selected if facts.graph.get(key).execution_set_asset_keys & in_run <= selected
+        )
+        selections.append((partition, frozenset(executable)))
     has_dimensions = isinstance(
         find_partitions_definition(facts.graph, keys.values()), dg.MultiPartitionsDefinition
     )
@@ -74,24 +76,24 @@ def _group_partition_ranges(
     for keys, group in groupby(selections, key=lambda selection: selection[1]):
         partitions = [partition for partition, _ in group]
         if keys:
-            ends = (
+            bounds = (
                 _group_multidimensional_ranges(partitions)
                 if has_dimensions
                 else [(partitions[0], partitions[-1])]
             )
-            yield from (RunPart(keys, first, last) for first, last in ends)
+            yield from (RunPart(keys, first, last) for first, last in bounds)
 
 
 def _group_multidimensional_ranges(partitions: Iterable[str]) -> list[tuple[str, str]]:
     """First and last partition of each range. With several dimensions, Dagster combines one range of each dimension."""
     ranges: list[tuple[str, str]] = []
-    before: list[str] = []
+    previous_keys: list[str] = []
     for _, group in groupby(partitions, key=lambda partition: partition.partition("|")[0]):
         row = list(group)
         others = [key.partition("|")[2] for key in row]
-        first = ranges.pop()[0] if others == before else row[0]
+        first = ranges.pop()[0] if others == previous_keys else row[0]
         ranges.append((first, row[-1]))
-        before = others
+        previous_keys = others
     return ranges
 
 
@@ -111,22 +113,22 @@ def create_replacement_runs(
     created: list[str] = []
     numbers = count()
     # Parts with the same assets have the same job.
-    planned = cache(partial(plan_subset_job, instance, run, workspace))
+    plan_job = cache(partial(plan_subset_job, instance, run, workspace))
     for part in parts:
         while True:
             run_id = compute_continuation_id(get_original_run_id(run), next(numbers))
-            known = instance.get_run_by_id(run_id)
-            if known is None:
+            existing = instance.get_run_by_id(run_id)
+            if existing is None:
                 graph = workspace.asset_graph
                 create_replacement_run(
                     instance,
                     run,
                     run_id,
                     _build_replacement_tags(run, part, graph),
-                    planned(part.keys),
+                    plan_job(part.keys),
                     graph,
                 )
-            elif known.parent_run_id != run.run_id or known.asset_selection != part.keys:
+            elif existing.parent_run_id != run.run_id or existing.asset_selection != part.keys:
                 continue
             created.append(run_id)
             break
@@ -135,19 +137,19 @@ def create_replacement_runs(
 
 def _build_replacement_tags(run: dg.DagsterRun, part: RunPart, graph: AssetGraph) -> dict[str, Any]:
     """The tags of a replacing run: those of the run before it, without Comity's tags about that run."""
-    kept = {
+    tags = {
         key: value
         for key, value in run.tags.items()
         if not key.startswith(_SYSTEM_PREFIX)
-        and (not key.startswith(OWN_PREFIX) or key == PURPOSE_KEY or is_ticket_tag(key))
+        and (not key.startswith(COMITY_TAG_PREFIX) or key == PURPOSE_KEY or is_ticket_tag(key))
     }
     if part.first and part.first == part.last:
-        kept.pop(ASSET_PARTITION_RANGE_START_TAG, None)
-        kept.pop(ASSET_PARTITION_RANGE_END_TAG, None)
+        tags.pop(ASSET_PARTITION_RANGE_START_TAG, None)
+        tags.pop(ASSET_PARTITION_RANGE_END_TAG, None)
         definition = find_partitions_definition(graph, part.keys)
         # With several dimensions, a step reads its key in each dimension from a separate tag.
-        kept |= definition.get_tags_for_partition_key(part.first) if definition is not None else {}
+        tags |= definition.get_tags_for_partition_key(part.first) if definition is not None else {}
     elif part.first:
-        kept[ASSET_PARTITION_RANGE_START_TAG] = part.first
-        kept[ASSET_PARTITION_RANGE_END_TAG] = part.last
-    return kept | {CONTINUES_TAG: get_original_run_id(run)}
+        tags[ASSET_PARTITION_RANGE_START_TAG] = part.first
+        tags[ASSET_PARTITION_RANGE_END_TAG] = part.last
+    return tags | {CONTINUES_TAG: get_original_run_id(run)}

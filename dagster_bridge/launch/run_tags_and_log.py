@@ -24,7 +24,7 @@ from comity.dagster_bridge.gate.failures import (
 )
 from comity.dagster_bridge.launch.decision import RunDecision, StepDecision
 from comity.node.client import ExplainResponse, StepResponse
-from comity.steps.lifecycle.permit_requests import UNDECIDED
+from comity.steps.lifecycle.permit_requests import UNDECIDED_OUTCOMES
 
 HOLD_TAG: Final = "comity/hold"
 """Run tag. `held` while the run is paused and waiting for a decision, and `released` afterward."""
@@ -49,14 +49,14 @@ EQUAL_RUN_TAG: Final = "comity/equal_run"
 """Run tag. The ID of an identical run that will start before this run."""
 
 _Row: TypeAlias = tuple[str, ...]
-CLOCKS_DIFFER_S: Final = 60
+CLOCK_SKEW_S: Final = 60
 """How far the clocks of two machines may differ, such as those of a daemon and a webserver."""
-_TIME: Final = "%Y-%m-%dT%H:%M:%SZ"
+_TIME_FORMAT: Final = "%Y-%m-%dT%H:%M:%SZ"
 _DIGITS_MAX: Final = 12
 
 TAG_BYTES_MAX: Final = 1_024
 """Longest value of a tag: more than a list of runs can show, and less than PostgreSQL refuses."""
-RUNS_NAMED_MAX: Final = 24
+RUNS_LISTED_MAX: Final = 24
 """Most runs that are named in a tag or a message. Their ids fit into a tag."""
 ROWS_MAX: Final = 512
 """Most rows of a table in the log. If there are more, the last row says how many."""
@@ -64,10 +64,10 @@ ROWS_MAX: Final = 512
 
 def format_tag_time(seconds: int) -> str:
     """A time as people read it in a tag: UTC, by RFC 3339."""
-    return datetime.fromtimestamp(seconds, UTC).strftime(_TIME)
+    return datetime.fromtimestamp(seconds, UTC).strftime(_TIME_FORMAT)
 
 
-def parse_time_tag(tags: Mapping[str, str], tag: str, now: float, otherwise: int) -> int:
+def parse_time_tag(tags: Mapping[str, str], tag: str, now: float, default: int) -> int:
     """Read a time from a tag, in seconds since 1970. Runs that earlier versions held have these seconds in the tag.
 
     Anybody can write a tag. If the time is invalid or in the future, `otherwise` is returned.
@@ -77,39 +77,42 @@ def parse_time_tag(tags: Mapping[str, str], tag: str, now: float, otherwise: int
         seconds = int(text)
     else:
         try:
-            seconds = int(datetime.strptime(text, _TIME).replace(tzinfo=UTC).timestamp())
+            seconds = int(datetime.strptime(text, _TIME_FORMAT).replace(tzinfo=UTC).timestamp())
         except ValueError:
-            return otherwise
-    return seconds if 0 <= seconds <= now + CLOCKS_DIFFER_S else otherwise
+            return default
+    return seconds if 0 <= seconds <= now + CLOCK_SKEW_S else default
 
 
-def build_hold_tags(decision: RunDecision, since: int) -> dict[str, str]:
+def build_hold_tags(decision: RunDecision, held_since: int) -> dict[str, str]:
     """Tags of a run that waits. `since`: seconds since 1970."""
-    needs = [*_describe_declined_approvals(decision), *(term.describe() for term in decision.list_needs())]
+    needs = [
+        *_describe_declined_approvals(decision),
+        *(reason.describe() for reason in decision.list_needs()),
+    ]
     causes = decision.list_causes()
     intents = sorted({step.intent for step in decision.steps if _has_pending_intent(step)})
     return {
         HOLD_TAG: HELD,
-        HELD_SINCE_TAG: format_tag_time(since),
+        HELD_SINCE_TAG: format_tag_time(held_since),
         OUTCOME: "defer",
         REASON_TAG: _truncate_tag_value(
-            ", ".join(dict.fromkeys(term.code for term in causes)) or "undecided"
+            ", ".join(dict.fromkeys(reason.code for reason in causes)) or "undecided"
         ),
-        NEEDS: _truncate_tag_value("; ".join(needs) or "; ".join(term.describe() for term in causes)),
+        NEEDS: _truncate_tag_value("; ".join(needs) or "; ".join(reason.describe() for reason in causes)),
         INTENT: _truncate_tag_value(", ".join(intents)),
     }
 
 
 def _describe_declined_approvals(decision: RunDecision) -> list[str]:
     """List the declined approvals that a run waits for, with reason and advice. A queued run shows no log."""
-    sentences = [
+    messages = [
         f"{cause.describe().removesuffix('.')} (change the request, or withdraw it with `comity intent"
         f" withdraw {step.intent}`)"
         for step in decision.steps
-        if isinstance(step.answer, StepResponse) and _has_pending_intent(step)
-        for cause in step.answer.declined_approvals
+        if isinstance(step.response, StepResponse) and _has_pending_intent(step)
+        for cause in step.response.declined_approvals
     ]
-    return list(dict.fromkeys(sentences))
+    return list(dict.fromkeys(messages))
 
 
 def build_released_tags() -> dict[str, str]:
@@ -134,8 +137,8 @@ def build_duplicate_run_tags(other: str, message: str) -> dict[str, str]:
 
 def format_run_ids(runs: Sequence[str]) -> str:
     """The ids of runs, in one line."""
-    more = [f"and {len(runs) - RUNS_NAMED_MAX} more"] if len(runs) > RUNS_NAMED_MAX else []
-    return ", ".join([*runs[:RUNS_NAMED_MAX], *more])
+    more = [f"and {len(runs) - RUNS_LISTED_MAX} more"] if len(runs) > RUNS_LISTED_MAX else []
+    return ", ".join([*runs[:RUNS_LISTED_MAX], *more])
 
 
 def build_decision_tags(decision: RunDecision) -> dict[str, str]:
@@ -143,15 +146,15 @@ def build_decision_tags(decision: RunDecision) -> dict[str, str]:
     tags: dict[str, str] = {OUTCOME: decision.outcome}
     causes = decision.list_causes()
     if causes and decision.outcome in ("restrict", "refuse"):
-        tags[REASON_TAG] = _truncate_tag_value(", ".join(dict.fromkeys(term.code for term in causes)))
+        tags[REASON_TAG] = _truncate_tag_value(", ".join(dict.fromkeys(reason.code for reason in causes)))
     return tags
 
 
 def describe_run_decision(decision: RunDecision) -> str:
     """The decision about a run, in one sentence."""
-    causes = "; ".join(term.describe().removesuffix(".") for term in decision.list_causes()[:8])
-    needs = "; ".join(term.describe().removesuffix(".") for term in decision.list_needs()[:8])
-    match decision.word:
+    causes = "; ".join(reason.describe().removesuffix(".") for reason in decision.list_causes()[:8])
+    needs = "; ".join(reason.describe().removesuffix(".") for reason in decision.list_needs()[:8])
+    match decision.action:
         case "proceed":
             return "Comity: The run is permitted."
         case "narrow":
@@ -187,29 +190,34 @@ def build_run_decision_metadata(decision: RunDecision) -> Metadata:
 
 def _iter_vote_rows(replies: Iterable[StepDecision]) -> Iterable[_Row]:
     for reply in replies:
-        if not isinstance(reply.answer, ExplainResponse):
-            yield from ((reply.unit, member, vote) for member, vote in sorted(reply.answer.votes.items()))
+        if not isinstance(reply.response, ExplainResponse):
+            yield from ((reply.unit, member, vote) for member, vote in sorted(reply.response.votes.items()))
 
 
 def _iter_execution_mode_rows(replies: Iterable[StepDecision]) -> Iterable[_Row]:
     """Yield a row for each way that was considered for each step, with the reason why the way was or was not taken."""
     for reply in replies:
-        for way in reply.answer.ways:
-            because = (
-                reply.answer.way_reason if way.chosen else "; ".join(term.describe() for term in way.causes)
+        for mode in reply.response.ways:
+            explanation = (
+                reply.response.way_reason
+                if mode.chosen
+                else "; ".join(reason.describe() for reason in mode.causes)
             )
-            yield reply.unit, way.way, "yes" if way.chosen else "", way.outcome, because
+            yield reply.unit, mode.way, "yes" if mode.chosen else "", mode.outcome, explanation
 
 
 def _iter_cause_rows(decision: RunDecision) -> Iterable[_Row]:
-    for term in decision.causes:
-        yield "", decision.outcome, term.code, term.rule, term.describe()
+    for reason in decision.causes:
+        yield "", decision.outcome, reason.code, reason.rule, reason.describe()
     for reply in decision.steps:
-        outcome = f"{reply.answer.outcome} (foreseen)" if reply.is_predicted else reply.answer.outcome
-        terms = [*reply.answer.causes, *(t for t in reply.answer.needs if t not in reply.answer.causes)]
-        for term in terms:
-            yield reply.unit, outcome, term.code, term.rule, term.describe()
-        if not terms:
+        outcome = f"{reply.response.outcome} (foreseen)" if reply.is_predicted else reply.response.outcome
+        reasons = [
+            *reply.response.causes,
+            *(t for t in reply.response.needs if t not in reply.response.causes),
+        ]
+        for reason in reasons:
+            yield reply.unit, outcome, reason.code, reason.rule, reason.describe()
+        if not reasons:
             yield reply.unit, outcome
 
 
@@ -224,7 +232,7 @@ def _build_table_metadata(columns: _Row, rows: list[_Row]) -> dg.MetadataValue[A
 
 
 def _has_pending_intent(reply: StepDecision) -> bool:
-    return bool(reply.intent) and reply.answer.outcome in UNDECIDED
+    return bool(reply.intent) and reply.response.outcome in UNDECIDED_OUTCOMES
 
 
 def _truncate_tag_value(text: str) -> str:

@@ -17,7 +17,7 @@ import msgspec
 
 from comity.dagster_bridge.gate.failures import serialize_reasons
 from comity.dagster_bridge.gate.partner_inputs import UNAVAILABLE
-from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY, SHARED
+from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY, SHARED_KEY
 from comity.dagster_bridge.introspection.column_facts import COLUMN_SCHEMA
 from comity.dagster_bridge.introspection.partitionings import build_partitions_definition
 from comity.dagster_bridge.introspection.partner_mappings import PARTITIONING, TRUNCATED, UNKNOWN
@@ -25,7 +25,7 @@ from comity.dagster_bridge.ungoverned_tests import is_in_test_mode
 from comity.node.client import NodeClient, NodeError, NodeUnreachableError, PartnerAsset, ReadRequest
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey, split_asset_name
-from comity.steps.evidence.measurement import CELLS
+from comity.steps.evidence.measurement import NOTEBOOK_CELLS
 from comity.steps.node_access.governed_assets import WORKER_WAIT_S, read_governed_assets
 from comity.steps.node_access.node_location import (
     NodeLocation,
@@ -36,7 +36,7 @@ from comity.steps.node_access.node_location import (
 from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.storage.disk.asset_folder import read_file
 from comity.steps.storage.disk.file_names import parse_asset_file_path
-from comity.steps.storage.exchange.location import EVERYBODY, Exchange
+from comity.steps.storage.exchange.location import ALL_PARTNERS, Exchange
 from comity.steps.storage.exchange.settings import Locations, SharedLocations, parse_shared_locations
 from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.formats import FORMATS
@@ -49,7 +49,7 @@ LISTING_FILE: Final = "partner-copies.json"
 CACHE_BYTES_MAX: Final = 16 * 1_048_576
 PARTITIONS_MAX: Final = 10_000
 """Most partitions of one partner asset: as many as an intent can make. If there are more, the newest are shown."""
-SHOWN_MAX: Final = 1_000
+SUBMITTED_MAX: Final = 1_000
 """Most published partitions that one call shows to the node. The next call goes on with the others."""
 _NO_DIGEST: Final = "0" * 64
 """Stands for the digest of the data, which is not read here: the node is shown only the records."""
@@ -109,22 +109,22 @@ def partner_assets(
     ):
         return []
     shared = parse_shared_locations(exchange, exchange_options) if exchange is not None else None
-    client, place = resolve_client_and_node(home, client)
+    client, node_location = resolve_client_and_node(home, client)
     if client.is_worker:
         # It has no home with the last answer. A node that restarts must not end a run whose definitions are loaded.
         client = RetryingClient(client, WORKER_WAIT_S)
     # A wrong group name is the caller's error. It is raised before any partner's asset is looked at.
     dg.AssetSpec("named", group_name=group_name)
-    published = _list_exchange_if_reachable(shared, place) if shared is not None else None
-    assets = _fetch_or_load_cached(client, place, published)
+    published = _list_exchange_if_reachable(shared, node_location) if shared is not None else None
+    assets = _fetch_or_load_cached(client, node_location, published)
     if published is None:
-        shown = [row if row.shared else replace(row, columns=[]) for row in assets]
+        visible = [row if row.shared else replace(row, columns=[]) for row in assets]
     else:
-        shown = _select_published_or_outdated(assets, published)
+        visible = _select_published_or_outdated(assets, published)
     if shared is not None and published is None:
         # The node may not know all partitions in the exchange.
-        shown = [row if row.shared else replace(row, is_truncated=True) for row in shown]
-    ordered = sorted(shown, key=lambda row: (row.asset, row.partition))
+        visible = [row if row.shared else replace(row, is_truncated=True) for row in visible]
+    ordered = sorted(visible, key=lambda row: (row.asset, row.partition))
     specs = (
         _try_build_asset_spec(asset, list(rows), group_name, io_manager_key)
         for asset, rows in groupby(ordered, key=lambda row: row.asset)
@@ -133,35 +133,35 @@ def partner_assets(
 
 
 def _fetch_or_load_cached(
-    client: NodeClient, place: NodeLocation | None, published: _PublishedCopies | None
+    client: NodeClient, node_location: NodeLocation | None, published: _PublishedCopies | None
 ) -> list[PartnerAsset]:
     try:
-        assets = _sync_and_fetch_assets(client, place, published)
+        assets = _sync_and_fetch_assets(client, node_location, published)
     except NodeUnreachableError:
-        cached = _read_cache(place, CACHE_FILE, list[PartnerAsset])
+        cached = _read_cache(node_location, CACHE_FILE, list[PartnerAsset])
         if cached is None:
             raise
         assets = cached
     else:
-        _write_cache(place, CACHE_FILE, assets)
+        _write_cache(node_location, CACHE_FILE, assets)
     return assets
 
 
 def _list_exchange_if_reachable(
-    shared: SharedLocations, place: NodeLocation | None
+    shared: SharedLocations, node_location: NodeLocation | None
 ) -> _PublishedCopies | None:
     """List the exchange, or return None during an outage, so that the node's own listing is used instead."""
     try:
-        published = _list_published_copies(shared, place)
+        published = _list_published_copies(shared, node_location)
     except FileError as exc:
         log.warning("Cannot list the exchange, so the assets known to the node are listed instead: %s", exc)
         return None
     if not published:
-        places = ", ".join(sorted({location.address for location in shared.locations.values()}))
+        addresses = ", ".join(sorted({location.address for location in shared.locations.values()}))
         log.warning(
             "No published assets were found in %s. If a partner has already published there, check the"
             " location.",
-            places,
+            addresses,
         )
     return published
 
@@ -171,7 +171,7 @@ def _is_called_from_notebook() -> bool:
     here = inspect.currentframe()
     caller = here.f_back.f_back if here is not None and here.f_back is not None else None
     names = caller.f_globals if caller is not None else {}
-    return "__file__" not in names and isinstance(names.get(CELLS), list)
+    return "__file__" not in names and isinstance(names.get(NOTEBOOK_CELLS), list)
 
 
 def fetch_latest_partner_versions(
@@ -196,8 +196,8 @@ def resolve_client_and_node(
     home: Path | str | None, client: NodeClient | None
 ) -> tuple[NodeClient, NodeLocation | None]:
     """The client to ask, and its node's place if that is known. Raises `ConfigError` if no node is named."""
-    place = find_configured_node(home)
-    return create_node_client(place) if client is None else client, place
+    node_location = find_configured_node(home)
+    return create_node_client(node_location) if client is None else client, node_location
 
 
 def _sync_and_fetch_assets(
@@ -246,22 +246,22 @@ def _list_published_copies(shared: SharedLocations, home: NodeLocation | None = 
     for member, exchange in shared.locations.items():
         for name in _list_exchange_names(exchange, home):
             slot = parse_asset_file_path(PurePosixPath(name), FORMATS)
-            if slot is not None and len(slot[0]) > 1 and member in (EVERYBODY, slot[0][0]):
+            if slot is not None and len(slot[0]) > 1 and member in (ALL_PARTNERS, slot[0][0]):
                 copies[AssetPartitionKey("/".join(slot[0]), slot[1])] = exchange, name
     return copies
 
 
 def _list_exchange_names(exchange: Exchange, home: NodeLocation | None) -> Iterable[str]:
-    kept = _read_cache(home, LISTING_FILE, dict[str, list[str]]) or {}
+    cached = _read_cache(home, LISTING_FILE, dict[str, list[str]]) or {}
     try:
         names = list(exchange.iter_copy_names())
     except FileError as exc:
-        if exchange.address not in kept:
+        if exchange.address not in cached:
             raise
         log.warning("Cannot list the exchange, so its cached listing is used instead: %s", exc)
-        return kept[exchange.address]
-    if kept.get(exchange.address) != names:
-        _write_cache(home, LISTING_FILE, {**kept, exchange.address: names})
+        return cached[exchange.address]
+    if cached.get(exchange.address) != names:
+        _write_cache(home, LISTING_FILE, {**cached, exchange.address: names})
     return names
 
 
@@ -277,17 +277,19 @@ def _submit_new_sidecars(
         NodeUnreachableError: the node does not answer.
     """
     member = _read_own_member_name(home)
-    held = {(row.asset, row.partition) for row in known if not row.problem}
+    known_slots = {(row.asset, row.partition) for row in known if not row.problem}
     unknown = [
-        slot for slot in published if slot not in held and AssetName.from_id(slot.asset).member != member
+        slot
+        for slot in published
+        if slot not in known_slots and AssetName.from_id(slot.asset).member != member
     ]
-    if len(unknown) > SHOWN_MAX:
+    if len(unknown) > SUBMITTED_MAX:
         log.warning(
             "Found %d newly published partitions. Only the first %d are processed now.",
             len(unknown),
-            SHOWN_MAX,
+            SUBMITTED_MAX,
         )
-    for asset, partition in unknown[:SHOWN_MAX]:
+    for asset, partition in unknown[:SUBMITTED_MAX]:
         try:
             exchange, name = published[AssetPartitionKey(asset, partition)]
             sidecar = exchange.read_sidecar(name)
@@ -374,7 +376,7 @@ def _explain_unavailable(rows: list[PartnerAsset]) -> str:
 
 
 def _build_asset_spec(asset: str, rows: list[PartnerAsset], group_name: str) -> dg.AssetSpec:
-    partitions, doubt = _define_partitions(asset, rows)
+    partitions, partitioning_note = _define_partitions(asset, rows)
     newest = max(rows, key=lambda row: (row.made_at, row.generation))
     governance, writer = newest.governance, AssetName.from_id(asset).member
     metadata: dict[str, Any] = {
@@ -392,14 +394,14 @@ def _build_asset_spec(asset: str, rows: list[PartnerAsset], group_name: str) -> 
         "comity/data_classes": dg.MetadataValue.json(governance.data_classes),
         "comity/restrictions": dg.MetadataValue.json(serialize_reasons(governance.restrictions)),
     }
-    if doubt:
-        metadata[PARTITIONING] = doubt
+    if partitioning_note:
+        metadata[PARTITIONING] = partitioning_note
     if reason := _explain_unavailable(rows):
         metadata[UNAVAILABLE] = reason
         if newest.shared:
             log.warning("Comity: Steps cannot read %s: %s", asset, reason)
     if newest.shared:
-        metadata[SHARED] = True
+        metadata[SHARED_KEY] = True
     if newest.columns:
         # A record names columns, not their types; Dagster would call them all strings.
         columns = [dg.TableColumn(name=name, type="unknown") for name in newest.columns]
@@ -427,9 +429,9 @@ def _write_cache(home: NodeLocation | None, name: str, value: object) -> None:
     """Keep an answer if possible. It is no error if this user may not write to the home."""
     if not isinstance(home, Path):
         return
-    beside = home / f".{secrets.token_hex(16)}.partial"
+    temp_path = home / f".{secrets.token_hex(16)}.partial"
     try:
-        beside.write_bytes(msgspec.json.encode(value))
-        beside.replace(home / name)
+        temp_path.write_bytes(msgspec.json.encode(value))
+        temp_path.replace(home / name)
     except OSError:
-        beside.unlink(missing_ok=True)
+        temp_path.unlink(missing_ok=True)

@@ -40,8 +40,8 @@ _NO_PARTNERS: Final = (
     "A local node has no partners. To watch partner assets, set COMITY_HOME to your organization's node"
     " directory."
 )
-_NAMED_MAX: Final = 8
-_DIGITS: Final = 8
+_ASSETS_LISTED_MAX: Final = 8
+_DIGEST_PREFIX_CHARS: Final = 8
 """Digits of a digest in the cursor, which has one for each partition."""
 
 _SeenVersions = dict[str, str]
@@ -117,7 +117,7 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
         job=job,
         minimum_interval_seconds=minimum_interval_seconds,
         default_status=default_status,
-        description=description or f"Watches for new versions of {', '.join(watched[:_NAMED_MAX])}",
+        description=description or f"Watches for new versions of {', '.join(watched[:_ASSETS_LISTED_MAX])}",
     )
     return sensor
 
@@ -129,9 +129,11 @@ def _validate_watched(name: str, watch: Sequence[str]) -> tuple[str, ...]:
             f"Sensor {name} has no assets to watch. Specify at least one, as in"
             " watch=['partner.example/asset']."
         )
-    wrong = next((asset for asset in watched if not AssetName.from_id(asset).path), None)
-    if wrong is not None:
-        raise ConfigError(f"Sensor {name} cannot watch {wrong!r}. Specify a partner's asset as MEMBER/PATH.")
+    invalid = next((asset for asset in watched if not AssetName.from_id(asset).path), None)
+    if invalid is not None:
+        raise ConfigError(
+            f"Sensor {name} cannot watch {invalid!r}. Specify a partner's asset as MEMBER/PATH."
+        )
     return watched
 
 
@@ -141,7 +143,7 @@ def _report_new_versions(
     """Report the versions that no earlier tick has reported, under the project's keys for these assets."""
     by_slot = {f"{row.asset}@{row.partition}": row for row in rows}
     seen = {slot: version for slot, version in _decode_cursor(context.cursor).items() if slot in by_slot}
-    new = [slot for slot, row in by_slot.items() if seen.get(slot) != row.actuation[:_DIGITS]]
+    new = [slot for slot, row in by_slot.items() if seen.get(slot) != row.actuation[:_DIGEST_PREFIX_CHARS]]
     if not new:
         return dg.SkipReason("No new versions.")
     keys: dict[str, dg.AssetKey] = {}
@@ -151,7 +153,7 @@ def _report_new_versions(
     events: list[dg.AssetMaterialization] = []
     for slot in new[:EVENTS_MAX]:
         row = by_slot[slot]
-        seen[slot] = row.actuation[:_DIGITS]
+        seen[slot] = row.actuation[:_DIGEST_PREFIX_CHARS]
         events.append(
             dg.AssetMaterialization(
                 keys.get(row.asset, dg.AssetKey(split_asset_name(row.asset))),
@@ -167,8 +169,10 @@ def _request_runs(
 ) -> dg.SensorResult | dg.SkipReason:
     missing = [asset for asset, versions in newest.items() if not versions]
     if missing:
-        more = f" and {len(missing) - _NAMED_MAX} more" if len(missing) > _NAMED_MAX else ""
-        return dg.SkipReason(f"Waiting for the first version of {', '.join(missing[:_NAMED_MAX])}{more}.")
+        more = f" and {len(missing) - _ASSETS_LISTED_MAX} more" if len(missing) > _ASSETS_LISTED_MAX else ""
+        return dg.SkipReason(
+            f"Waiting for the first version of {', '.join(missing[:_ASSETS_LISTED_MAX])}{more}."
+        )
     repository = context.repository_def
     if repository is not None and job_name is not None and repository.has_job(job_name):
         job = repository.get_job(job_name)
@@ -187,24 +191,24 @@ def _request_runs(
                 " condition."
             )
     seen = _decode_cursor(context.cursor)
-    now = _find_complete_partitions(newest)
+    current = _find_complete_partitions(newest)
     new = [
         partition
-        for partition in sorted(now)
-        if seen.get(partition) != _hash_versions(now[partition])[:_DIGITS]
+        for partition in sorted(current)
+        if seen.get(partition) != _hash_versions(current[partition])[:_DIGEST_PREFIX_CHARS]
     ]
     if not new:
         return dg.SkipReason(
-            "No new versions." if now else "No partition of the target has all of its inputs yet."
+            "No new versions." if current else "No partition of the target has all of its inputs yet."
         )
     requests: list[dg.RunRequest] = []
     for partition in new[:REQUESTS_MAX]:
-        digest = _hash_versions(now[partition])
-        requests.append(_build_run_request(partition, now[partition], seen.get(partition, ""), digest))
-        seen[partition] = digest[:_DIGITS]
+        digest = _hash_versions(current[partition])
+        requests.append(_build_run_request(partition, current[partition], seen.get(partition, ""), digest))
+        seen[partition] = digest[:_DIGEST_PREFIX_CHARS]
     # Forget partitions that no longer exist.
-    kept = {partition: digest for partition, digest in seen.items() if partition in now}
-    return dg.SensorResult(run_requests=requests, cursor=_encode_cursor(kept))
+    retained = {partition: digest for partition, digest in seen.items() if partition in current}
+    return dg.SensorResult(run_requests=requests, cursor=_encode_cursor(retained))
 
 
 def _index_latest_versions(watched: Sequence[str], rows: Iterable[PartnerAsset]) -> dict[str, dict[str, str]]:
@@ -233,10 +237,12 @@ def _hash_versions(versions: Sequence[str]) -> str:
     return hashlib.sha256("\n".join(versions).encode()).hexdigest()[:32]
 
 
-def _build_run_request(partition: str, versions: Sequence[str], before: str, digest: str) -> dg.RunRequest:
-    short = ", ".join(version[:16] for version in versions[:_NAMED_MAX])
+def _build_run_request(
+    partition: str, versions: Sequence[str], previous_digest: str, digest: str
+) -> dg.RunRequest:
+    short = ", ".join(version[:16] for version in versions[:_ASSETS_LISTED_MAX])
     # The key includes the versions before. So if a version is taken back, the version before it counts as new again.
-    key = _hash_versions((partition, before, digest))
+    key = _hash_versions((partition, previous_digest, digest))
     return dg.RunRequest(
         run_key=key,
         partition_key=partition or None,
@@ -255,13 +261,13 @@ def _decode_cursor(cursor: str | None) -> _SeenVersions:
     try:
         if not cursor or cursor.startswith("{"):
             # Earlier releases wrote whole digests, as JSON.
-            whole = msgspec.json.decode((cursor or "{}").encode(), type=dict[str, str])
-            return {partition: digest[:_DIGITS] for partition, digest in whole.items()}
+            full_digests = msgspec.json.decode((cursor or "{}").encode(), type=dict[str, str])
+            return {partition: digest[:_DIGEST_PREFIX_CHARS] for partition, digest in full_digests.items()}
         data = zlib.decompress(base64.b85decode(cursor))
         names, digests = msgspec.json.decode(data, type=tuple[list[str], str])
     except (ValueError, zlib.error, RecursionError):
         return {}
     return {
-        name: digests[at : at + _DIGITS]
-        for name, at in zip(names, range(0, len(digests), _DIGITS), strict=False)
+        name: digests[at : at + _DIGEST_PREFIX_CHARS]
+        for name, at in zip(names, range(0, len(digests), _DIGEST_PREFIX_CHARS), strict=False)
     }

@@ -7,7 +7,7 @@ from typing import Any
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.shared_tables import MISSING_ALLOWED
+from comity.dagster_bridge.gate.shared_tables import ALLOW_MISSING_PARTITIONS
 from comity.dagster_bridge.introspection.asset_facts import get_asset_id_from_graph
 from comity.dagster_bridge.introspection.partner_mappings import has_unknown_partitioning
 
@@ -87,4 +87,4 @@ def _match_partitions_by_key(
 def _allows_missing_partitions(job: dg.JobDefinition, child: dg.AssetKey, parent: dg.AssetKey) -> bool:
     assets = job.asset_layer.get(child).assets_def
     names = (name for name, key in assets.node_keys_by_input_name.items() if key == parent)
-    return any(assets.node_def.input_def_named(name).metadata.get(MISSING_ALLOWED) for name in names)
+    return any(assets.node_def.input_def_named(name).metadata.get(ALLOW_MISSING_PARTITIONS) for name in names)

@@ -20,7 +20,7 @@ from comity.dagster_bridge.introspection.instance import open_project_instance
 from comity.dagster_bridge.introspection.internals import read_dotenv_variables
 from comity.dagster_bridge.introspection.lake_managers import open_lake_snapshot
 from comity.dagster_bridge.introspection.project_io_managers import AssetLoader, clone_context_for_partition
-from comity.dagster_bridge.io_managers.governed_io_manager import KEY_OF
+from comity.dagster_bridge.io_managers.governed_io_manager import KEY_PROVIDER
 from comity.dagster_bridge.projects.declared_table import DeclaredTable
 from comity.dagster_bridge.projects.loading import import_definitions
 from comity.protocol.bodies.engine_media_types import is_engine_table
@@ -51,48 +51,57 @@ class ProjectSource:
             escape_asset_name(get_asset_id(key, self._graph.get(key).metadata)): key for key in keys
         }
         options = find_gate_options(definitions)
-        self._places = options.data if options is not None else dict[str, DataLocation]()
-        self._open = contextlib.ExitStack()
+        self._locations = options.data if options is not None else dict[str, DataLocation]()
+        self._exit_stack = contextlib.ExitStack()
         self._loader: Any = None
-        self._first: dict[dg.AssetKey, tuple[dg.IOManager, dg.InputContext]] = {}
+        self._first_loads: dict[dg.AssetKey, tuple[dg.IOManager, dg.InputContext]] = {}
 
     def release(self) -> None:
         """Close the instance and the resources."""
-        self._loader, self._first = None, {}
-        self._open.close()
+        self._loader, self._first_loads = None, {}
+        self._exit_stack.close()
 
-    def read(self, wanted: PartitionLookup) -> object | None:
-        key = self._keys.get(wanted.table.path if wanted.table.is_own else wanted.table.asset)
+    def read(self, request: PartitionLookup) -> object | None:
+        key = self._keys.get(request.table.path if request.table.is_own else request.table.asset)
         if key is None:
             return None
         os.chdir(self._root)
-        place = find_declared_location("/".join(key.path), self._graph.get(key).metadata, self._places)
-        if isinstance(place, Table):
-            if not (kind := wanted.fetch_recorded_media_type()):
+        location = find_declared_location("/".join(key.path), self._graph.get(key).metadata, self._locations)
+        if isinstance(location, Table):
+            if not (media_type := request.fetch_recorded_media_type()):
                 return None
-            table = DeclaredTable(self._definitions, self._graph.get(key), place)
-            if is_engine_table(kind) or (is_table_media_type(kind) and table.contains_asset_data()):
-                with table.open_partition(wanted.partition) as (target, belongs):
-                    content, rows = load_and_measure_partition(target, belongs, kind)
-                return rows if wanted.matches_record(content) else None
-        elif place is not None:
-            return _read_declared_location(place, wanted)
+            table = DeclaredTable(self._definitions, self._graph.get(key), location)
+            if is_engine_table(media_type) or (
+                is_table_media_type(media_type) and table.contains_asset_data()
+            ):
+                with table.open_partition(request.partition) as (target, partition_filter):
+                    content, rows = load_and_measure_partition(target, partition_filter, media_type)
+                return rows if request.matches_record(content) else None
+        elif location is not None:
+            return _read_declared_location(location, request)
         if self._loader is None:
-            instance = self._open.enter_context(open_project_instance())
-            self._loader = self._open.enter_context(AssetLoader(self._graph, instance, _load_if_verified))
-        metadata = {_WANTED: wanted, _FIRST: self._first, AS_STORED: True, KEY_OF: wanted.key_of}
-        if wanted.partition and key in self._first:
-            manager, context = self._first[key]
+            instance = self._exit_stack.enter_context(open_project_instance())
+            self._loader = self._exit_stack.enter_context(
+                AssetLoader(self._graph, instance, _load_if_verified)
+            )
+        metadata = {
+            _PARTITION_REQUEST_KEY: request,
+            _FIRST_LOADS_KEY: self._first_loads,
+            AS_STORED: True,
+            KEY_PROVIDER: request.key_of,
+        }
+        if request.partition and key in self._first_loads:
+            manager, context = self._first_loads[key]
             return _load_if_verified(
-                manager, clone_context_for_partition(context, wanted.partition, metadata)
+                manager, clone_context_for_partition(context, request.partition, metadata)
             )
         load = self._loader.load_asset_value
-        value: object = load(key, partition_key=wanted.partition or None, metadata=metadata)
+        value: object = load(key, partition_key=request.partition or None, metadata=metadata)
         return value
 
 
-_WANTED: Final = "comity/wanted"
-_FIRST: Final = "comity/first"
+_PARTITION_REQUEST_KEY: Final = "comity/wanted"
+_FIRST_LOADS_KEY: Final = "comity/first"
 """Takes the IO manager and the context of an asset's first partition, from which the others are loaded."""
 
 
@@ -105,16 +114,18 @@ def _load_if_verified(manager: dg.IOManager, context: dg.InputContext) -> object
         return measure_with_manager(manager, context)
 
     metadata = context.definition_metadata or {}
-    metadata[_FIRST].setdefault(context.asset_key, (manager, context))
-    wanted: PartitionLookup = metadata[_WANTED]
-    lake = open_lake_snapshot(manager, context, wanted.partition)
-    if lake is not None and wanted.matches_record(lake.measure_content()):
+    metadata[_FIRST_LOADS_KEY].setdefault(context.asset_key, (manager, context))
+    requested: PartitionLookup = metadata[_PARTITION_REQUEST_KEY]
+    lake = open_lake_snapshot(manager, context, requested.partition)
+    if lake is not None and requested.matches_record(lake.measure_content()):
         table = lake.read_table()
         return (
-            table if lake.has_same_content(open_lake_snapshot(manager, context, wanted.partition)) else None
+            table
+            if lake.has_same_content(open_lake_snapshot(manager, context, requested.partition))
+            else None
         )
     content, value = measure_stored()
-    if not wanted.matches_record(content):
+    if not requested.matches_record(content):
         return None
     if value is not UNREAD:
         return value
@@ -123,15 +134,19 @@ def _load_if_verified(manager: dg.IOManager, context: dg.InputContext) -> object
     return value if measure_stored()[0] == content else None
 
 
-def _read_declared_location(place: DataLocation, wanted: PartitionLookup) -> object | None:
+def _read_declared_location(location: DataLocation, requested: PartitionLookup) -> object | None:
     """The table in the place that an asset declares: a file, or a function that returns a table or a file."""
-    data = (place(wanted.partition) if wanted.partition else place()) if callable(place) else place
+    data = (
+        (location(requested.partition) if requested.partition else location())
+        if callable(location)
+        else location
+    )
     if not isinstance(data, str | Path):
         content, value = measure_loaded_value(data)
-        return value if wanted.matches_record(content) else None
-    file = read_own_version(Path(str(data).replace("{partition}", wanted.partition)))
+        return value if requested.matches_record(content) else None
+    file = read_own_version(Path(str(data).replace("{partition}", requested.partition)))
     return (
-        load_table_from_file(wanted.decrypt_if_sealed(file))
-        if file is not None and wanted.matches_record(file)
+        load_table_from_file(requested.decrypt_if_sealed(file))
+        if file is not None and requested.matches_record(file)
         else None
     )

@@ -40,36 +40,45 @@ class DeclaredTable:
 
     def contains_asset_data(self) -> bool:
         """Whether the data are in the table. A pattern may also match assets that return data frames."""
-        origins = iter_asset_producers(self.node.assets_def) if self.node.is_materializable else ()
-        making = next(
+        producers = iter_asset_producers(self.node.assets_def) if self.node.is_materializable else ()
+        write_kind = next(
             (
-                origin.infer_engine_write_kind(has_table=True)
-                for origin in origins
-                if origin.key == self.node.key
+                producer.infer_engine_write_kind(has_table=True)
+                for producer in producers
+                if producer.key == self.node.key
             ),
             "itself",
         )
-        if making == "unknown":
+        if write_kind == "unknown":
             with contextlib.suppress(EngineFailedError), self.open_partition() as (target, _):
                 return target.get_dataset() is not None
-        return making is not None
+        return write_kind is not None
 
-    def probe_partition(self, recorded_as: Callable[[str], str], partition: str) -> MeasuredVersion:
+    def probe_partition(
+        self, get_recorded_media_type: Callable[[str], str], partition: str
+    ) -> MeasuredVersion:
         """As much of the content of a partition as tells whether it exists, and whether its record is about it."""
-        with self.open_partition(partition) as (target, belongs):
-            if belongs and not target.has_partition_rows(belongs):
+        with self.open_partition(partition) as (target, partition_filter):
+            if partition_filter and not target.has_partition_rows(partition_filter):
                 return replace(UNBOUND, bound_by="table")
-            if (kind := recorded_as(partition)) and is_table_media_type(kind):
-                return measure_for_verification(target, belongs, kind)
-            gets_digest = self.table.digest and (belongs or not partition)
+            if (media_type := get_recorded_media_type(partition)) and is_table_media_type(media_type):
+                return measure_for_verification(target, partition_filter, media_type)
+            gets_digest = self.table.digest and (partition_filter or not partition)
             return replace(UNBOUND, bound_by="") if gets_digest else UNBOUND
 
     def check_and_measure(self, permitted: PermittedOutput) -> MeasuredVersion:
-        """The content of a partition, if it is within its permit. Raises as `look_after`."""
+        """The content of a partition, if it is within its permit. Raises as `inspect_table_after_step`."""
         partition, subject = permitted.partition, get_subject_column(self.node.metadata)
-        with self.open_partition(partition) as (target, belongs):
-            others = (key.path[-1] for key in self.definitions.resolve_asset_graph().get_all_asset_keys())
+        with self.open_partition(partition) as (target, partition_filter):
+            table_names = (
+                key.path[-1] for key in self.definitions.resolve_asset_graph().get_all_asset_keys()
+            )
             contents = inspect_table_after_step(
-                target, permitted, {partition: belongs}, subject, TableStateBeforeStep(has_rows=False), others
+                target,
+                permitted,
+                {partition: partition_filter},
+                subject,
+                TableStateBeforeStep(has_rows=False),
+                table_names,
             )
             return contents[partition]

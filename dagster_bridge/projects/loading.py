@@ -23,7 +23,11 @@ LoadAssets: TypeAlias = Callable[[Sequence[ModuleType]], Sequence[Any]]
 
 
 def load_project(
-    file: str, module: str, search: Sequence[str], directory: str = "", kept: tuple[str, ...] = ()
+    file: str,
+    module: str,
+    search: Sequence[str],
+    directory: str = "",
+    protected_prefixes: tuple[str, ...] = (),
 ) -> tuple[dg.Definitions, Path]:
     """The definitions of a project and the directory with its code, loaded as `dagster dev` does. No node is asked.
 
@@ -40,8 +44,10 @@ def load_project(
     if directory:
         os.chdir(directory)
         sys.path += [directory] if directory not in sys.path else []
-        named = read_dotenv_variables(Path(directory))
-        os.environ |= {name: value for name, value in named.items() if not name.startswith(kept)}
+        env_variables = read_dotenv_variables(Path(directory))
+        os.environ |= {
+            name: value for name, value in env_variables.items() if not name.startswith(protected_prefixes)
+        }
     with ungoverned_tests():
         definitions, root = import_definitions(file, module, search)
     # Without a node, `partner_assets` has returned nothing.
@@ -89,18 +95,18 @@ def _build_empty_definitions() -> dg.Definitions:
     return dg.Definitions()
 
 
-_LAZY: Final[type] = type(dg.definitions(_build_empty_definitions))
+_LAZY_DEFINITIONS_TYPE: Final[type] = type(dg.definitions(_build_empty_definitions))
 """What `@dg.definitions` makes of a function. Dagster does not name it."""
 
 
 def _find_module_definitions(module: ModuleType) -> dg.Definitions:
     """The module's only Definitions, or else its assets and jobs. Several or none raise `ProjectError`."""
     values = list({id(value): (name, value) for name, value in vars(module).items()}.values())
-    lazy = [(name, value) for name, value in values if isinstance(value, _LAZY)]
+    lazy = [(name, value) for name, value in values if isinstance(value, _LAZY_DEFINITIONS_TYPE)]
     candidates = lazy or [(name, value) for name, value in values if isinstance(value, dg.Definitions)]
     if len(candidates) > 1:
-        named = ", ".join(sorted(name for name, _ in candidates))
-        raise ProjectError(f"{module.__name__} contains more than one Definitions object: {named}.")
+        names = ", ".join(sorted(name for name, _ in candidates))
+        raise ProjectError(f"{module.__name__} contains more than one Definitions object: {names}.")
     if candidates:
         value = candidates[0][1]
         definitions: object = value() if lazy and callable(value) else value

@@ -7,7 +7,7 @@ It changes none of the project's files.
 | the JSON object has | with the arguments of | the answer is |
 |---|---|---|
 | `project` | `loaded` | the tables of the project |
-| also `trial` | `governed_project` | the description of the governed project |
+| also `trial` | `load_governed_project` | the description of the governed project |
 | also `run` | `run_once` | that description; then, after a line on the standard input, the outcome of the run |
 
 Each answer is one line of JSON. The output of the project goes to the standard error. The program ends when its
@@ -30,7 +30,7 @@ from typing import Any, Final
 import dagster as dg
 import msgspec
 
-from comity.dagster_bridge.gate.engine_tables import TRIAL
+from comity.dagster_bridge.gate.engine_tables import TRIAL_RESOURCE_KEY
 from comity.dagster_bridge.gate.gate import find_gate_options
 from comity.dagster_bridge.gate.govern import govern
 from comity.dagster_bridge.gate.governed_step import CONTENT
@@ -53,15 +53,15 @@ from comity.dagster_bridge.projects.table_discovery import discover_tables, trac
 from comity.protocol.errors import ConfigError
 from comity.steps.engines.table import Table
 from comity.steps.project_stores.stored_content import DATA
-from comity.steps.storage.disk.asset_folder import SIDECAR_ENDING
+from comity.steps.storage.disk.asset_folder import SIDECAR_SUFFIX
 
 FRAMES_MAX: Final = 6
 """Most frames of a traceback that are shown: the last ones, which are nearest to the error."""
 CAUSES_MAX: Final = 3
 """Most causes of an error that are shown: the last ones of the chain, with which the failure began."""
-_NO_MANIFEST: Final = "DagsterDbtManifestNotFoundError"
+_MISSING_MANIFEST_ERROR: Final = "DagsterDbtManifestNotFoundError"
 """The error is known by its name, because `dagster_dbt` need not be installed."""
-_OWN_VARIABLES: Final = ("COMITY_", "DAGSTER_HOME")
+_PROTECTED_PREFIXES: Final = ("COMITY_", "DAGSTER_HOME")
 """Variables of the trial, which a project does not change."""
 LISTED_MAX: Final = 1_000
 """Assets, jobs and steps of one answer."""
@@ -87,15 +87,17 @@ def load_governed_project(
     Raises:
         ConfigError: there are no definitions, or they cannot be governed.
     """
-    definitions, root = load_project(**project, kept=_OWN_VARIABLES)
+    definitions, root = load_project(**project, protected_prefixes=_PROTECTED_PREFIXES)
     options = find_gate_options(definitions)
-    places: Mapping[str, object] = options.data if options is not None else {}
+    locations: Mapping[str, object] = options.data if options is not None else {}
     # The project may be governed already, by a node that is not asked here.
     for op in iter_ops(definitions):
         remove_gate(op)
     return govern(
-        adapt_for_trial_run(definitions, _build_trial_io_manager(base, home), outside, (IO_MANAGER, TRIAL)),
-        data={pattern: place for pattern, place in places.items() if isinstance(place, Table)},
+        adapt_for_trial_run(
+            definitions, _build_trial_io_manager(base, home), outside, (IO_MANAGER, TRIAL_RESOURCE_KEY)
+        ),
+        data={pattern: location for pattern, location in locations.items() if isinstance(location, Table)},
         home=home,
         purpose=purpose,
         code_root=root,
@@ -106,7 +108,7 @@ def load_governed_project(
 
 def _build_trial_io_manager(base: str, home: str) -> object:
     """The IO manager of a trial. It keeps any value, because nobody has chosen it for the project."""
-    if any(Path(base).rglob(f"*{SIDECAR_ENDING}")):
+    if any(Path(base).rglob(f"*{SIDECAR_SUFFIX}")):
         # An earlier release has kept tables in this folder.
         return GovernedFilesIOManager(base=base, home=home)
     return dg.FilesystemIOManager(base_dir=base)
@@ -117,11 +119,11 @@ def _build_trial_io_manager(base: str, home: str) -> object:
 
 def _describe_tables(definitions: dg.Definitions, *, traces: bool) -> dict[str, Any]:
     """The tables that a project makes, and the assets that it only reads."""
-    with contextlib.ExitStack() as opened:
+    with contextlib.ExitStack() as stack:
         instance = None
         if os.environ.get("DAGSTER_HOME") and not traces:
             with contextlib.suppress(Exception):
-                instance = opened.enter_context(dg.DagsterInstance.get())
+                instance = stack.enter_context(dg.DagsterInstance.get())
         # The linter checks the code, so it ignores the columns of earlier materializations.
         tables = (
             trace_columns(definitions, discover_tables(definitions))
@@ -144,15 +146,15 @@ def describe_project(definitions: dg.Definitions) -> dict[str, Any]:
     """
     graph = definitions.resolve_asset_graph()
     assets = [
-        {"asset": key.to_user_string(), "unbound": why, "stored_by": stored_by}
+        {"asset": key.to_user_string(), "unbound": reason, "stored_by": stored_by}
         for function in graph.assets_defs
         if function.is_materializable
-        for key, why, stored_by in _describe_asset_storage(function)
+        for key, reason, stored_by in _describe_asset_storage(function)
     ]
     jobs = [job.name for job in definitions.resolve_all_job_defs() if not job.name.startswith("__")]
     read = {parent for key in graph.materializable_asset_keys for parent in graph.get(key).parent_keys}
-    apart = (key for key in read & graph.external_asset_keys if ASSET_KEY in graph.get(key).metadata)
-    outside = sorted(key.to_user_string() for key in apart)
+    external_keys = (key for key in read & graph.external_asset_keys if ASSET_KEY in graph.get(key).metadata)
+    outside = sorted(key.to_user_string() for key in external_keys)
     return {
         "assets": sorted(assets, key=lambda entry: entry["asset"])[:LISTED_MAX],
         "outside": outside[:LISTED_MAX],
@@ -164,11 +166,11 @@ def _describe_asset_storage(assets: dg.AssetsDefinition) -> Iterator[tuple[dg.As
     """Each asset of a definition, with the `unbound` and `stored_by` of `described`."""
     for name, key in assets.keys_by_output_name.items():
         output = assets.node_def.output_def_named(name)
-        by_itself = output.dagster_type.is_nothing
-        placed = DATA in assets.metadata_by_key.get(key, {})
+        writes_directly = output.dagster_type.is_nothing
+        has_location = DATA in assets.metadata_by_key.get(key, {})
         resource = "" if output.io_manager_key == IO_MANAGER else f"the resource {output.io_manager_key}"
-        unbound = "its function writes the data directly" if by_itself and not placed else ""
-        yield key, unbound, "its function" if by_itself else resource
+        unbound = "its function writes the data directly" if writes_directly and not has_location else ""
+        yield key, unbound, "its function" if writes_directly else resource
 
 
 # Running once
@@ -179,21 +181,22 @@ def run_once(
 ) -> dict[str, Any]:
     """Run a job, or else the selected assets, in this process, and say what became of each asset.
 
-    Raises as `_part_to_run`.
+    Raises as `_select_job_to_run`.
     """
     with dg.DagsterInstance.get() as instance:
-        part = _select_job_to_run(definitions, job, select, partition, instance)
-        result = part.job.execute_in_process(
+        selection = _select_job_to_run(definitions, job, select, partition, instance)
+        result = selection.job.execute_in_process(
             instance=instance, partition_key=partition or None, raise_on_error=False
         )
-        left = [
-            _build_outcome([name], "left out", message=why) for name, why in sorted(part.left_out.items())
+        skipped = [
+            _build_outcome([name], "left out", message=reason)
+            for name, reason in sorted(selection.skipped.items())
         ]
         return {
             "run": result.run_id,
             "job": job,
             "success": result.success,
-            "outcomes": (_collect_asset_outcomes(instance.all_logs(result.run_id)) + left)[:LISTED_MAX],
+            "outcomes": (_collect_asset_outcomes(instance.all_logs(result.run_id)) + skipped)[:LISTED_MAX],
         }
 
 
@@ -203,25 +206,25 @@ def _select_job_to_run(
     """The job, or else the selected assets. Raises `ProjectError` if they do not exist or cannot run."""
     if not job:
         return build_selected_job(definitions, select, partition, instance)
-    known = sorted(defined.name for defined in definitions.resolve_all_job_defs())
-    if job not in known:
-        shown = ", ".join(name for name in known if not name.startswith("__")) or "none"
-        raise ProjectError(f"Job {job!r} was not found. Available jobs: {shown}.")
-    whole = definitions.resolve_job_def(job)
-    add_missing_dynamic_partition([whole.partitions_def], partition, instance)
-    why = explain_missing_partition(whole.partitions_def, partition, instance)
-    if not why and whole.partitioned_config is None:
-        why = explain_missing_config(whole)
-    if why:
-        raise ProjectError(f"Cannot run --once {job}: {why}")
-    return SelectedJob(whole)
+    job_names = sorted(defined.name for defined in definitions.resolve_all_job_defs())
+    if job not in job_names:
+        available = ", ".join(name for name in job_names if not name.startswith("__")) or "none"
+        raise ProjectError(f"Job {job!r} was not found. Available jobs: {available}.")
+    job_def = definitions.resolve_job_def(job)
+    add_missing_dynamic_partition([job_def.partitions_def], partition, instance)
+    reason = explain_missing_partition(job_def.partitions_def, partition, instance)
+    if not reason and job_def.partitioned_config is None:
+        reason = explain_missing_config(job_def)
+    if reason:
+        raise ProjectError(f"Cannot run --once {job}: {reason}")
+    return SelectedJob(job_def)
 
 
 def _collect_asset_outcomes(logs: Sequence[dg.EventLogEntry]) -> list[dict[str, Any]]:
     """List each asset's outcome in order of time, with the cause of each failed step; assets not begun come last."""
     rows: list[dict[str, Any]] = []
     planned: dict[str, str] = {}
-    why = ""
+    reason = ""
     for entry in logs:
         event = entry.dagster_event
         if event is None:
@@ -231,18 +234,18 @@ def _collect_asset_outcomes(logs: Sequence[dg.EventLogEntry]) -> list[dict[str, 
         elif event.event_type_value == "ASSET_MATERIALIZATION":
             rows.append(_build_materialization_outcome(event, entry.timestamp))
         elif event.is_step_failure:
-            ended = {name for row in rows for name in row["assets"]}
+            finished = {name for row in rows for name in row["assets"]}
             rows.append(
                 _build_failure_outcome(
-                    event, {name: step for name, step in planned.items() if name not in ended}
+                    event, {name: step for name, step in planned.items() if name not in finished}
                 )
             )
         elif event.is_job_failure and not any(row["step"] for row in rows):
             # No step has begun, for instance because a resource cannot be made.
-            why = _format_root_error(event.job_failure_data.error)
+            reason = _format_root_error(event.job_failure_data.error)
     reported = {name for row in rows for name in row["assets"]}
-    left = [name for name in planned if name not in reported]
-    return rows + ([_build_outcome(left, "not begun", message=why)] if left or why else [])
+    skipped = [name for name in planned if name not in reported]
+    return rows + ([_build_outcome(skipped, "not begun", message=reason)] if skipped or reason else [])
 
 
 def _build_outcome(assets: list[str], outcome: str, **more: Any) -> dict[str, Any]:
@@ -278,7 +281,7 @@ def _build_failure_outcome(event: dg.DagsterEvent, planned: Mapping[str, str]) -
     failure = event.step_failure_data
     raised, error = failure.user_failure_data, failure.error
     metadata: dict[str, Any] = {key: entry.value for key, entry in raised.metadata.items()} if raised else {}
-    terms = [*metadata.get("comity/causes", []), *metadata.get("comity/needs", [])]
+    coded_reasons = [*metadata.get("comity/causes", []), *metadata.get("comity/needs", [])]
     message = (raised.description if raised is not None else None) or _format_root_error(error)
     return _build_outcome(
         [name for name, step in planned.items() if step == event.step_key],
@@ -286,7 +289,7 @@ def _build_failure_outcome(event: dg.DagsterEvent, planned: Mapping[str, str]) -
         step=event.step_key or "",
         intent=str(metadata.get("comity/intent", "")),
         message=message,
-        causes=[str(term.get("code", "")) for term in terms],
+        causes=[str(coded_reason.get("code", "")) for coded_reason in coded_reasons],
     )
 
 
@@ -295,17 +298,17 @@ def _build_failure_outcome(event: dg.DagsterEvent, planned: Mapping[str, str]) -
 
 def main(request: Mapping[str, Any]) -> None:
     # The project gets neither the pipe for the answers nor the one from the parent process.
-    answers, parent, asked = os.fdopen(os.dup(1), "w"), os.dup(0), threading.Event()
-    os.register_at_fork(after_in_child=answers.close)
+    responses, parent, run_requested = os.fdopen(os.dup(1), "w"), os.dup(0), threading.Event()
+    os.register_at_fork(after_in_child=responses.close)
     os.dup2(2, 1)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    threading.Thread(target=_exit_when_stdin_closes, args=(parent, asked), daemon=True).start()
-    for answer in _handle_request(asked, **request):
-        print(json.dumps(answer), file=answers, flush=True)
+    threading.Thread(target=_exit_when_stdin_closes, args=(parent, run_requested), daemon=True).start()
+    for response in _handle_request(run_requested, **request):
+        print(json.dumps(response), file=responses, flush=True)
 
 
 def _handle_request(
-    asked: threading.Event, project: Any, trial: Any = None, run: Any = None, *, traces: bool = False
+    run_requested: threading.Event, project: Any, trial: Any = None, run: Any = None, *, traces: bool = False
 ) -> Iterator[dict[str, Any]]:
     """Do what the request asks for. This is the one place that turns any error of the project into an answer."""
     try:
@@ -322,7 +325,7 @@ def _handle_request(
                 definitions, instance=instance, **run
             ).job.asset_layer.selected_asset_keys
         yield describe_project(definitions) | {"selected": sorted(key.to_user_string() for key in selected)}
-        asked.wait()
+        run_requested.wait()
         yield run_once(definitions, **run)
     except ConfigError as exc:
         yield {"problem": str(exc)}
@@ -333,10 +336,10 @@ def _handle_request(
         }
 
 
-def _exit_when_stdin_closes(parent: int, asked: threading.Event) -> None:
+def _exit_when_stdin_closes(parent: int, run_requested: threading.Event) -> None:
     """Exit at once when the parent process ends. A preview's run needs no clean end."""
     while os.read(parent, _INPUT_BYTES):
-        asked.set()
+        run_requested.set()
     os._exit(1)
 
 
@@ -352,7 +355,7 @@ def format_project_traceback(exc: BaseException) -> list[str]:
     lines = _format_error_lines(chain[0])
     for cause in chain[1:][-CAUSES_MAX:]:
         lines += ["Caused by:", *_format_error_lines(cause)]
-    if any(type(error).__name__ == _NO_MANIFEST for error in _list_error_chain(exc)):
+    if any(type(error).__name__ == _MISSING_MANIFEST_ERROR for error in _list_error_chain(exc)):
         lines.append(
             "The dbt manifest is missing. Run `dbt parse` in the dbt project, and then run this command"
             " again."

@@ -13,11 +13,11 @@ import dagster as dg
 
 from comity.protocol.errors import ConfigError
 
-NEAR_MAX: Final = 3
+SUGGESTIONS_MAX: Final = 3
 """Near names that a message shows."""
 LISTED_MAX: Final = 10
 """Assets that a message lists if no name is near."""
-_TERM: Final = re.compile(r"(?P<up>\d*\+|\*)?(?P<name>.+?)(?P<down>\+\d*|\*)?")
+_SELECTION_TERM: Final = re.compile(r"(?P<up>\d*\+|\*)?(?P<name>.+?)(?P<down>\+\d*|\*)?")
 """The name of an asset, with signs for its neighbours as in Dagster: `+NAME`, `1+NAME`, `NAME+`."""
 _COMMA: Final = re.compile(r',(?=(?:[^"]*"[^"]*")*[^"]*\Z)')
 """A comma outside of quotes."""
@@ -34,7 +34,7 @@ class SelectedJob:
     """The job of one run. `left_out` has the reason for each selected asset or check that it cannot make."""
 
     job: dg.JobDefinition
-    left_out: Mapping[str, str] = field(default_factory=dict[str, str])
+    skipped: Mapping[str, str] = field(default_factory=dict[str, str])
 
 
 def build_selected_job(
@@ -50,62 +50,65 @@ def build_selected_job(
     """
     graph = definitions.resolve_asset_graph()
     keys = _select_materializable_assets(graph, select)
-    whole = definitions.resolve_implicit_job_def_def_for_assets(sorted(keys))
-    if whole is None:
+    full_job = definitions.resolve_implicit_job_def_def_for_assets(sorted(keys))
+    if full_job is None:
         raise ProjectError(f"--materialize {select!r}: These assets cannot be materialized in a single run.")
-    left: dict[dg.AssetKey, str] = {}
+    skipped: dict[dg.AssetKey, str] = {}
     add_missing_dynamic_partition([graph.get(key).partitions_def for key in keys], partition, instance)
     for key in sorted(keys):
-        why = explain_missing_partition(graph.get(key).partitions_def, partition, instance)
-        if why:
-            left[key] = why
+        reason = explain_missing_partition(graph.get(key).partitions_def, partition, instance)
+        if reason:
+            skipped[key] = reason
     checks: dict[dg.AssetCheckKey, str] = {}
-    if explain_missing_config(whole):
+    if explain_missing_config(full_job):
         for function in _iter_related_definitions(graph, keys):
-            its_checks = set(function.check_keys)
-            why = explain_missing_config(
-                whole.get_subset(asset_selection=set(function.keys), asset_check_selection=its_checks)
+            function_checks = set(function.check_keys)
+            reason = explain_missing_config(
+                full_job.get_subset(asset_selection=set(function.keys), asset_check_selection=function_checks)
             )
-            if why:
-                left |= dict.fromkeys((function.keys & keys) - set(left), why)
-                checks |= dict.fromkeys(() if function.keys else its_checks, why)
-    for key in sorted(left):
-        below = _resolve_selection(dg.AssetSelection.assets(key).downstream(), graph)
-        for descendant in sorted(_add_required_neighbors(graph, below) & keys - set(left)):
-            left[descendant] = f"it depends on {key.to_user_string()}"
-    named = {key.to_user_string(): why for key, why in left.items()}
-    rest = keys - set(left)
+            if reason:
+                skipped |= dict.fromkeys((function.keys & keys) - set(skipped), reason)
+                checks |= dict.fromkeys(() if function.keys else function_checks, reason)
+    for key in sorted(skipped):
+        downstream = _resolve_selection(dg.AssetSelection.assets(key).downstream(), graph)
+        for descendant in sorted(_add_required_neighbors(graph, downstream) & keys - set(skipped)):
+            skipped[descendant] = f"it depends on {key.to_user_string()}"
+    skip_reasons = {key.to_user_string(): reason for key, reason in skipped.items()}
+    rest = keys - set(skipped)
     if not rest:
-        first = next(iter(named))
+        first = next(iter(skip_reasons))
         raise ProjectError(
             f"--materialize {select!r}: None of the selected assets can be materialized. {first}:"
-            f" {named[first]}"
+            f" {skip_reasons[first]}"
         )
-    kept = {
+    selected_checks = {
         check
-        for maker in _iter_related_definitions(graph, rest)
-        for check in _select_checks_to_run(maker, rest)
+        for definition in _iter_related_definitions(graph, rest)
+        for check in _select_checks_to_run(definition, rest)
     } - set(checks)
-    named |= {
-        f"check {check.name} on {check.asset_key.to_user_string()}": why for check, why in checks.items()
+    skip_reasons |= {
+        f"check {check.name} on {check.asset_key.to_user_string()}": reason
+        for check, reason in checks.items()
     }
-    return SelectedJob(whole.get_subset(asset_selection=rest, asset_check_selection=kept), named)
+    return SelectedJob(
+        full_job.get_subset(asset_selection=rest, asset_check_selection=selected_checks), skip_reasons
+    )
 
 
 def _iter_related_definitions(graph: Any, keys: set[dg.AssetKey]) -> Iterator[dg.AssetsDefinition]:
     """The functions that make or check any of these assets."""
     for function in graph.assets_defs:
-        concerned = function.keys or {check.asset_key for check in function.check_keys}
-        if concerned & keys:
+        related_keys = function.keys or {check.asset_key for check in function.check_keys}
+        if related_keys & keys:
             yield function
 
 
 def _select_checks_to_run(function: dg.AssetsDefinition, keys: set[dg.AssetKey]) -> set[dg.AssetCheckKey]:
     """The checks that a function makes in a run of these assets. Most functions make all of their checks, or none."""
     checks = set(function.check_keys)
-    of_keys = {check for check in checks if check.asset_key in keys}
-    if function.can_subset or of_keys == checks:
-        return of_keys
+    matching_checks = {check for check in checks if check.asset_key in keys}
+    if function.can_subset or matching_checks == checks:
+        return matching_checks
     return checks if function.keys else set()
 
 
@@ -141,13 +144,14 @@ def explain_missing_partition(
     """The reason why a run cannot make an asset of these partitions; empty if it can."""
     if partitions is None:
         return ""
-    known = partitions.get_partition_keys(dynamic_partitions_store=instance)
-    if partition in known:
+    partition_keys = partitions.get_partition_keys(dynamic_partitions_store=instance)
+    if partition in partition_keys:
         return ""
     if partition:
         return f"it has no partition {partition!r}"
     return (
-        f"it is partitioned, so specify which partition to run, such as --partition {(known or ['KEY'])[-1]}"
+        "it is partitioned, so specify which partition to run,"
+        f" such as --partition {(partition_keys or ['KEY'])[-1]}"
     )
 
 
@@ -206,7 +210,7 @@ def iter_asset_selections(graph: Any, select: str) -> Iterator[tuple[str, set[dg
 
 def _parse_selection(text: str, names: Mapping[str, dg.AssetKey]) -> dg.AssetSelection:
     """The selection that a text means: a name, perhaps with signs for its neighbours, or Dagster's own syntax."""
-    term = _TERM.fullmatch(text)
+    term = _SELECTION_TERM.fullmatch(text)
     key = names.get(term["name"].strip('"')) if term is not None else None
     if term is None or key is None:
         with warnings.catch_warnings():
@@ -222,8 +226,8 @@ def _parse_selection(text: str, names: Mapping[str, dg.AssetKey]) -> dg.AssetSel
     return selection
 
 
-def _parse_depth(sign: str) -> int | None:
-    digits = sign.strip("+*")
+def _parse_depth(operator: str) -> int | None:
+    digits = operator.strip("+*")
     return int(digits) if digits else None
 
 
@@ -231,9 +235,9 @@ def _format_name_suggestions(graph: Any, text: str) -> str:
     """The names that a selection may have meant, to append to a sentence."""
     names = sorted(key.to_user_string() for key in graph.materializable_asset_keys)
     groups = sorted({f"group:{graph.get(key).group_name}" for key in graph.materializable_asset_keys})
-    near = list(dict.fromkeys(_find_similar_names(text, names, groups)))[:NEAR_MAX]
-    if near:
-        return f" Similar names: {', '.join(near)}"
+    similar = list(dict.fromkeys(_find_similar_names(text, names, groups)))[:SUGGESTIONS_MAX]
+    if similar:
+        return f" Similar names: {', '.join(similar)}"
     if not names:
         return " The project has no materializable assets."
     more = ", ..." if len(names) > LISTED_MAX else ""
@@ -242,7 +246,7 @@ def _format_name_suggestions(graph: Any, text: str) -> str:
 
 def _find_similar_names(text: str, names: list[str], groups: list[str]) -> Iterator[str]:
     if text.startswith("group:"):
-        yield from difflib.get_close_matches(text, groups, NEAR_MAX)
+        yield from difflib.get_close_matches(text, groups, SUGGESTIONS_MAX)
         return
     for word in (text.partition(":")[2] or text, *re.findall(r"\w+", text)):
-        yield from difflib.get_close_matches(word.strip('"+* '), names, NEAR_MAX)
+        yield from difflib.get_close_matches(word.strip('"+* '), names, SUGGESTIONS_MAX)

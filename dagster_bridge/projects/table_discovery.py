@@ -36,13 +36,13 @@ from comity.dagster_bridge.introspection.internals import get_op_function, iter_
 from comity.dagster_bridge.introspection.return_types import parse_function
 from comity.node.client.export_detection import ProjectAsset
 from comity.node.sql_tracing.selected_columns import find_selected_columns
-from comity.steps.project_stores.enforceable import NO_ROWS
+from comity.steps.project_stores.enforceable import NON_DATA_TYPES
 
-_COLUMNS: Final = (COLUMN_SCHEMA, "dataframe_columns")
+_COLUMN_METADATA_KEYS: Final = (COLUMN_SCHEMA, "dataframe_columns")
 """Metadata with all columns of a table that was made. Dagster's IO managers for databases use the second name."""
-_TABLES: Final = frozenset({"DataFrame", "table"})
+_TABLE_CONSTRUCTORS: Final = frozenset({"DataFrame", "table"})
 """Functions that make a table from a dict of its columns."""
-_SAME_COLUMNS: Final = frozenset(
+_COLUMN_PRESERVING_METHODS: Final = frozenset(
     {"copy", "drop_duplicates", "dropna", "fillna", "head", "query", "sample", "sort_values", "tail"}
 )
 """Methods of a table that return a table with the same columns."""
@@ -58,16 +58,18 @@ def discover_tables(
 ) -> list[ProjectAsset]:
     """The tables that a project makes, sorted by name. `instance` knows the columns of earlier versions."""
     graph, tables = definitions.resolve_asset_graph(), dict[str, ProjectAsset]()
-    shared: Mapping[str, Any] = definitions.resources or {}
+    shared_resources: Mapping[str, Any] = definitions.resources or {}
     for assets in iter_executable_assets(definitions):
         code = _scan_code_for_columns(assets)
         for output, key in assets.keys_by_output_name.items():
             node, path = graph.get(key), "/".join(key.path)
             manager_key = assets.get_io_manager_key_for_asset_key(key)
-            manager = assets.resource_defs.get(manager_key, shared.get(manager_key))
+            manager = assets.resource_defs.get(manager_key, shared_resources.get(manager_key))
             declared, complete = _get_declared_columns(assets, output, node.metadata)
-            written = code[0] if len(assets.keys_by_output_name) == 1 else []
-            columns = (declared if complete else []) or written or _fetch_latest_columns(instance, key)
+            inferred_columns = code[0] if len(assets.keys_by_output_name) == 1 else []
+            columns = (
+                (declared if complete else []) or inferred_columns or _fetch_latest_columns(instance, key)
+            )
             tables[path] = ProjectAsset(
                 path,
                 node.group_name or "",
@@ -125,8 +127,8 @@ def _get_declared_columns(
         return columns, bool(contract.get("enforced"))
     if not columns:
         # A type for tables, such as that of dagster-pandera, has them, too.
-        kind: Any = assets.node_def.output_def_named(output).dagster_type
-        columns = _extract_schema_columns(*kind.metadata.values())
+        dagster_type: Any = assets.node_def.output_def_named(output).dagster_type
+        columns = _extract_schema_columns(*dagster_type.metadata.values())
     return columns, True
 
 
@@ -156,7 +158,7 @@ def _fetch_latest_columns(instance: dg.DagsterInstance | None, key: dg.AssetKey)
     event = instance.get_latest_materialization_event(key) if instance is not None else None
     newest = event.asset_materialization if event is not None else None
     return (
-        _extract_schema_columns(*(newest.metadata.get(name) for name in _COLUMNS))
+        _extract_schema_columns(*(newest.metadata.get(name) for name in _COLUMN_METADATA_KEYS))
         if newest is not None
         else []
     )
@@ -173,8 +175,10 @@ def _is_non_tabular_output(assets: dg.AssetsDefinition, output: str, metadata: M
     if DBT_ID in metadata:
         model = get_dbt_node(metadata)
         return bool(model.get("resource_type") == "seed" or model.get("language") == "python")
-    kind: Any = assets.node_def.output_def_named(output).dagster_type
-    if kind.is_nothing or (isinstance(kind.typing_type, type) and issubclass(kind.typing_type, NO_ROWS)):
+    dagster_type: Any = assets.node_def.output_def_named(output).dagster_type
+    if dagster_type.is_nothing or (
+        isinstance(dagster_type.typing_type, type) and issubclass(dagster_type.typing_type, NON_DATA_TYPES)
+    ):
         return True
     nodes = _list_ast_nodes(assets)
     values = (node.value for node in nodes if isinstance(node, ast.Return | ast.Yield | ast.YieldFrom))
@@ -202,11 +206,15 @@ def _list_ast_nodes(assets: dg.AssetsDefinition) -> list[ast.AST]:
 def _scan_code_for_columns(assets: dg.AssetsDefinition) -> tuple[list[str], set[str]]:
     """The columns that a function certainly returns, and all short texts in its code."""
     nodes = _list_ast_nodes(assets)
-    texts = {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
+    strings = {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
     returned = [node.value for node in nodes if isinstance(node, ast.Return) and node.value is not None]
-    several = any(isinstance(node, ast.Yield | ast.YieldFrom | ast.Lambda) for node in nodes)
-    known = _infer_expression_columns(returned[0], nodes) if len(returned) == 1 and not several else []
-    return known, {text for text in texts if len(text) <= _NAME_CHARS_MAX and " " not in text}
+    may_have_other_results = any(isinstance(node, ast.Yield | ast.YieldFrom | ast.Lambda) for node in nodes)
+    returned_columns = (
+        _infer_expression_columns(returned[0], nodes)
+        if len(returned) == 1 and not may_have_other_results
+        else []
+    )
+    return returned_columns, {text for text in strings if len(text) <= _NAME_CHARS_MAX and " " not in text}
 
 
 def _infer_expression_columns(value: ast.expr, nodes: Collection[ast.AST]) -> list[str]:
@@ -214,21 +222,27 @@ def _infer_expression_columns(value: ast.expr, nodes: Collection[ast.AST]) -> li
     match value:
         case ast.Name(id=name):
             uses = [node for node in nodes if isinstance(node, ast.Name) and node.id == name]
-            bound = [node.value for node in nodes if isinstance(node, ast.Assign) and node.targets[0] in uses]
+            assigned = [
+                node.value for node in nodes if isinstance(node, ast.Assign) and node.targets[0] in uses
+            ]
             # With any other use, the table could have been changed.
             return (
-                _infer_expression_columns(bound[0], nodes)
-                if len(bound) == 1 and len(uses) == len(bound) + 1
+                _infer_expression_columns(assigned[0], nodes)
+                if len(assigned) == 1 and len(uses) == len(assigned) + 1
                 else []
             )
         case ast.Subscript(slice=ast.List(elts=columns)):
             return _extract_string_literals(columns)
-        case ast.Call(func=ast.Attribute(value=table, attr=method)) if method in _SAME_COLUMNS:
+        case ast.Call(func=ast.Attribute(value=table, attr=method)) if method in _COLUMN_PRESERVING_METHODS:
             return _infer_expression_columns(table, nodes)
-        case ast.Call(func=ast.Attribute(attr=called) | ast.Name(id=called)) if called in _TABLES:
-            named = [keyword.value for keyword in value.keywords if keyword.arg == "columns"]
-            if named:
-                return _extract_string_literals(named[0].elts) if isinstance(named[0], ast.List) else []
+        case ast.Call(func=ast.Attribute(attr=called) | ast.Name(id=called)) if called in _TABLE_CONSTRUCTORS:
+            column_arguments = [keyword.value for keyword in value.keywords if keyword.arg == "columns"]
+            if column_arguments:
+                return (
+                    _extract_string_literals(column_arguments[0].elts)
+                    if isinstance(column_arguments[0], ast.List)
+                    else []
+                )
             first = value.args[0] if value.args else None
             return _extract_string_literals(first.keys) if isinstance(first, ast.Dict) else []
         case _:
@@ -237,5 +251,7 @@ def _infer_expression_columns(value: ast.expr, nodes: Collection[ast.AST]) -> li
 
 def _extract_string_literals(values: Sequence[ast.expr | None]) -> list[str]:
     """The texts of a list; nothing if one of its entries is something else."""
-    texts = [node.value for node in values if isinstance(node, ast.Constant) and isinstance(node.value, str)]
-    return texts if len(texts) == len(values) else []
+    strings = [
+        node.value for node in values if isinstance(node, ast.Constant) and isinstance(node.value, str)
+    ]
+    return strings if len(strings) == len(values) else []

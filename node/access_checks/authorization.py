@@ -1,6 +1,6 @@
 """Checks a request against the conditions of its use in `table`, and clears or refuses it.
 
-Only `clear` makes a `Cleared`, and each function that lets something leave demands one.
+Only `clear` makes a `AccessGrant`, and each function that lets something leave demands one.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from comity.protocol.errors import LocalProtocolError
 from comity.protocol.serialization.verified import VerifiedRecord
 
 U = TypeVar("U", bound=AccessKind)
-_NOT_ARRIVED: Final = ("lineage_missing", "start_missing", "epoch_unknown")
+_MISSING_RECORD_CODES: Final = ("lineage_missing", "start_missing", "epoch_unknown")
 
 
 @final
@@ -37,7 +37,7 @@ class _ConstructorToken:
     """No other module has one."""
 
 
-_SEAL: Final = _ConstructorToken()
+_CONSTRUCTOR_TOKEN: Final = _ConstructorToken()
 
 
 @final
@@ -45,7 +45,7 @@ class AccessGrant(Generic[U_co]):
     """These versions, for this use and this receiver, now. It holds for one call of the worker."""
 
     def __init__(self, request: AccessRequest[U_co], seal: _ConstructorToken) -> None:
-        if seal is not _SEAL:
+        if seal is not _CONSTRUCTOR_TOKEN:
             raise LocalProtocolError(
                 "a clearance can be created only by `clear`, the function that checks whether an operation"
                 " is allowed"
@@ -77,16 +77,16 @@ def iter_unmet_conditions(request: AccessRequest[AccessKind]) -> Iterator[UnmetC
     Raises:
         Refused: `governance_missing`, `not_permitted`: records that the answer needs have not arrived.
     """
-    for row in condition_table.TABLE:
+    for row in condition_table.CONDITION_TABLE:
         if request.use not in row.exempt:
             yield from (replace(unmet, remedy=row.remedy) for unmet in row.condition(request))
 
 
 def authorize_access(request: AccessRequest[U]) -> AccessGrant[U]:
-    """Raises: NotCleared: a condition is not met. Refused: as `unmet_by`."""
+    """Raises: NotCleared: a condition is not met. Refused: as `iter_unmet_conditions`."""
     if unmet := list(iter_unmet_conditions(request)):
         raise AccessDeniedError(unmet)
-    return AccessGrant(request, _SEAL)
+    return AccessGrant(request, _CONSTRUCTOR_TOKEN)
 
 
 def find_read_blockers(core: CoalitionCore, version: VersionRecord) -> list[CodedReason]:
@@ -97,18 +97,20 @@ def find_read_blockers(core: CoalitionCore, version: VersionRecord) -> list[Code
         ]
     except RequestRefusedError:
         return []
-    return [cause for cause in causes if cause.code not in _NOT_ARRIVED]
+    return [cause for cause in causes if cause.code not in _MISSING_RECORD_CODES]
 
 
 def can_roll_back_to(core: CoalitionCore, earlier: VersionRecord) -> bool:
     return not any(iter_unmet_conditions(AccessRequest("rollback", core, [(core, earlier)])))
 
 
-def needs_new_decision(held: CoalitionPermit) -> bool:
+def needs_new_decision(coalition_permit: CoalitionPermit) -> bool:
     """Whether no work can begin under a permit any more, so that the members have to be asked again."""
     return any(
         unmet.remedy is Remedy.NEW_DECISION
-        for unmet in iter_unmet_conditions(AccessRequest("start", held.core, permits=[held]))
+        for unmet in iter_unmet_conditions(
+            AccessRequest("start", coalition_permit.core, permits=[coalition_permit])
+        )
     )
 
 

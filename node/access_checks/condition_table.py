@@ -63,10 +63,13 @@ _NO_PERMIT: Final[Exemptions] = {
     "copy": "The work is finished. The end of its permit stops no copy.",
 }
 _NO_SHARE: Final = _exempt_uses("The node sends no file of a share.", *_list_uses_except("fetch"))
-_BEGUN: Final[Exemptions] = {**_NO_PERMIT, "finish": "Work that has begun under a permit may end under it."}
+_WORK_STARTED: Final[Exemptions] = {
+    **_NO_PERMIT,
+    "finish": "Work that has begun under a permit may end under it.",
+}
 
 # fmt: off
-TABLE: Final = (
+CONDITION_TABLE: Final = (
     # The node
     ConditionRow(version_conditions.check_node_may_sign, Remedy.OPERATOR, {
         "read": "Nothing is signed.",
@@ -80,17 +83,17 @@ TABLE: Final = (
     ConditionRow(receiver_conditions.check_share_confirmed_after_restore, Remedy.OPERATOR, _NO_SHARE),
 
     # The permit
-    ConditionRow(permit_conditions.check_permit_not_expired, Remedy.NEW_DECISION, {**_BEGUN, "values": "The next row applies instead."}),
+    ConditionRow(permit_conditions.check_permit_not_expired, Remedy.NEW_DECISION, {**_WORK_STARTED, "values": "The next row applies instead."}),
     ConditionRow(permit_conditions.check_work_may_continue, Remedy.NEW_DECISION, {
-        **_exempt_uses("The row before is stricter.", *_list_uses_except("values")), **_BEGUN,
+        **_exempt_uses("The row before is stricter.", *_list_uses_except("values")), **_WORK_STARTED,
     }),
-    ConditionRow(permit_conditions.check_permit_epoch_is_current, Remedy.NEW_DECISION, _BEGUN),
-    ConditionRow(permit_conditions.check_owner_policies_unchanged, Remedy.NEW_DECISION, _BEGUN),
+    ConditionRow(permit_conditions.check_permit_epoch_is_current, Remedy.NEW_DECISION, _WORK_STARTED),
+    ConditionRow(permit_conditions.check_owner_policies_unchanged, Remedy.NEW_DECISION, _WORK_STARTED),
     ConditionRow(permit_conditions.check_permit_certificate, Remedy.NEW_DECISION, {
         **_exempt_uses("This node has tallied the votes itself.", *_list_uses_except("partner_key", "fetch")), **_NO_PERMIT,
     }),
     ConditionRow(permit_conditions.check_no_adverse_records, Remedy.NEW_DECISION, _NO_PERMIT),
-    ConditionRow(permit_conditions.check_permit_still_has_quorum, Remedy.NEW_DECISION, _BEGUN),
+    ConditionRow(permit_conditions.check_permit_still_has_quorum, Remedy.NEW_DECISION, _WORK_STARTED),
     ConditionRow(permit_conditions.check_no_export_under_restored_rules, Remedy.OPERATOR, {
         **_exempt_uses("Only a start lets an export be written.", *_list_uses_except("start")), **_NO_PERMIT,
     }),

@@ -20,7 +20,7 @@ from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.results import (
-    WAITING_MAX,
+    PENDING_VERSIONS_MAX,
     VersionRecord,
     find_last_copied_version,
     is_copied,
@@ -28,33 +28,33 @@ from comity.node.derived_state.results import (
     iter_versions_from_head,
     merge_release_blockers,
 )
-from comity.node.messages.copy_causes import OUT_OF_DATE_WORDS, explain_canceled_copy
+from comity.node.messages.copy_causes import OUT_OF_DATE_MESSAGE, explain_canceled_copy
 from comity.node.store.rows import Head
 
 
 def build_copy_request(
-    core: CoalitionCore, record: VersionRecord, receiver: str, *, in_clear: bool = False
+    core: CoalitionCore, record: VersionRecord, receiver: str, *, is_unencrypted: bool = False
 ) -> AccessRequest[Literal["copy"]]:
-    return AccessRequest("copy", core, [(core, record)], receiver=receiver, in_clear=in_clear)
+    return AccessRequest("copy", core, [(core, record)], receiver=receiver, is_unencrypted=is_unencrypted)
 
 
 def _find_permanent_blocker(unmet: Sequence[UnmetCondition]) -> UnmetCondition | None:
     """The condition for which a version will never be copied. A decline comes first."""
-    endings = (condition for condition in unmet if condition.remedy is Remedy.NEW_VERSION)
-    return min(endings, key=lambda condition: condition.cause.code != "copy_declined", default=None)
+    blockers = (condition for condition in unmet if condition.remedy is Remedy.NEW_VERSION)
+    return min(blockers, key=lambda condition: condition.cause.code != "copy_declined", default=None)
 
 
 def describe_unmet_condition(unmet: UnmetCondition) -> str:
     """An unmet condition, in words about the version."""
     if unmet.cause.code == OUT_OF_DATE:
-        return OUT_OF_DATE_WORDS
+        return OUT_OF_DATE_MESSAGE
     if unmet.remedy is not Remedy.NEW_VERSION or unmet.cause.code.startswith("copy_"):
         return unmet.cause.message
     return f"it is no longer valid ({unmet.cause.describe()})"
 
 
-def _get_blocked_state(ending: UnmetCondition) -> Literal["declined", "outdated"]:
-    return "declined" if ending.cause.code == "copy_declined" else "outdated"
+def _get_blocked_state(blocker: UnmetCondition) -> Literal["declined", "outdated"]:
+    return "declined" if blocker.cause.code == "copy_declined" else "outdated"
 
 
 def list_copy_blockers(
@@ -62,12 +62,12 @@ def list_copy_blockers(
 ) -> list[CodedReason]:
     """The causes that people have to mend first. Nobody is asked to approve a version that will never leave."""
     ((_, version),) = request.versions
-    if (ending := _find_permanent_blocker(unmet)) is not None:
-        state, reason = _get_blocked_state(ending), describe_unmet_condition(ending)
-        ended = explain_canceled_copy(
+    if (blocker := _find_permanent_blocker(unmet)) is not None:
+        state, reason = _get_blocked_state(blocker), describe_unmet_condition(blocker)
+        final_cause = explain_canceled_copy(
             version.body, request.receiver, state, reason, is_result=bool(request.results)
         )
-        return [replace(ended, message=reason) if has_copy else ended]
+        return [replace(final_cause, message=reason) if has_copy else final_cause]
     hinted = ((condition.cause, condition.hint) for condition in unmet if condition.remedy is unmet[0].remedy)
     causes = (
         replace(cause, message=format_clause(cause.message, hint)) if hint else cause
@@ -87,10 +87,10 @@ class CopyStatus:
         last_approved: the newest version of the partition that was copied to this recipient.
     """
 
-    made: VersionRecord
-    to: str
+    version: VersionRecord
+    recipient: str
     state: Literal["waiting", "approved", "copied", "declined", "outdated"]
-    lacks: ReleaseNeeds
+    missing_approvals: ReleaseNeeds
     causes: Sequence[CodedReason] = ()
     reason: str = ""
     last_approved: VersionRecord | None = None
@@ -108,16 +108,20 @@ def iter_partition_copy_statuses(core: CoalitionCore, head: Head) -> Iterator[Co
     A result that can never leave is `declined` or `outdated`. It is `waiting` while any other condition of a copy is
     unmet, and otherwise `approved`.
     """
-    lasts: dict[str, VersionRecord | None] = {}
-    for version in islice(iter_versions_from_head(core, head), WAITING_MAX):
-        for to in list_recipients_awaiting_approval(core.holdings, version):
-            if to not in lasts:
-                last = lasts[to] = find_last_copied_version(core, version, to)
+    last_by_recipient: dict[str, VersionRecord | None] = {}
+    for version in islice(iter_versions_from_head(core, head), PENDING_VERSIONS_MAX):
+        for recipient in list_recipients_awaiting_approval(core.record_set, version):
+            if recipient not in last_by_recipient:
+                last = last_by_recipient[recipient] = find_last_copied_version(core, version, recipient)
                 if last is not None:
-                    yield CopyStatus(last, to, "copied", ReleaseNeeds(), last_approved=last)
-            if (last := lasts[to]) is None or last.body.generation < version.body.generation:
-                yield _build_uncopied_status(core, version, to, last)
-        if lasts and all(last and last.body.generation >= version.body.generation for last in lasts.values()):
+                    yield CopyStatus(last, recipient, "copied", ReleaseNeeds(), last_approved=last)
+            if (
+                last := last_by_recipient[recipient]
+            ) is None or last.body.generation < version.body.generation:
+                yield _build_uncopied_status(core, version, recipient, last)
+        if last_by_recipient and all(
+            last and last.body.generation >= version.body.generation for last in last_by_recipient.values()
+        ):
             return
 
 
@@ -128,7 +132,7 @@ def list_version_copy_statuses(core: CoalitionCore, record: VersionRecord) -> li
         Refused: `not_found`: the version is not a result of this organization.
     """
     recipients = (
-        list_recipients_awaiting_approval(core.holdings, record)
+        list_recipients_awaiting_approval(core.record_set, record)
         if record.member == core.identity.member
         else []
     )
@@ -140,34 +144,44 @@ def list_version_copy_statuses(core: CoalitionCore, record: VersionRecord) -> li
         raise RequestRefusedError(
             "not_found", text, 404, "To see which results are awaiting approval, run `comity release list`."
         )
-    return [get_copy_status(core, record, to) for to in recipients]
+    return [get_copy_status(core, record, recipient) for recipient in recipients]
 
 
-def get_copy_status(core: CoalitionCore, record: VersionRecord, to: str) -> CopyStatus:
-    last = find_last_copied_version(core, record, to)
-    if is_copied(core, record, to):
-        return CopyStatus(record, to, "copied", ReleaseNeeds(), last_approved=last)
-    return _build_uncopied_status(core, record, to, last)
+def get_copy_status(core: CoalitionCore, record: VersionRecord, recipient: str) -> CopyStatus:
+    last = find_last_copied_version(core, record, recipient)
+    if is_copied(core, record, recipient):
+        return CopyStatus(record, recipient, "copied", ReleaseNeeds(), last_approved=last)
+    return _build_uncopied_status(core, record, recipient, last)
 
 
 def _build_uncopied_status(
-    core: CoalitionCore, version: VersionRecord, to: str, last: VersionRecord | None
+    core: CoalitionCore, version: VersionRecord, recipient: str, last: VersionRecord | None
 ) -> CopyStatus:
-    request = build_copy_request(core, version, to)
+    request = build_copy_request(core, version, recipient)
     unmet = list(iter_unmet_conditions(request))
-    lacks = merge_release_blockers(lack.lacking for lack in request.missing_releases if lack.core is core)
+    missing_approvals = merge_release_blockers(
+        missing.needs for missing in request.missing_releases if missing.core is core
+    )
     causes = list_copy_blockers(request, unmet)
-    if (ending := _find_permanent_blocker(unmet)) is not None:
+    if (blocker := _find_permanent_blocker(unmet)) is not None:
         return CopyStatus(
-            version, to, _get_blocked_state(ending), lacks, causes, describe_unmet_condition(ending), last
+            version,
+            recipient,
+            _get_blocked_state(blocker),
+            missing_approvals,
+            causes,
+            describe_unmet_condition(blocker),
+            last,
         )
-    return CopyStatus(version, to, "waiting" if unmet else "approved", lacks, causes, last_approved=last)
+    return CopyStatus(
+        version, recipient, "waiting" if unmet else "approved", missing_approvals, causes, last_approved=last
+    )
 
 
 def build_view_request(core: CoalitionCore, version: VersionRecord) -> AccessRequest[Literal["look"]]:
-    """The request to look at a result, for a recipient that may still get it if one may. Raises as `results_of`."""
+    """The request to look at a result, for a recipient that may still get it if one may. Raises as `list_version_copy_statuses`."""
     requests = [
-        AccessRequest("look", core, [(core, version)], receiver=result.to)
+        AccessRequest("look", core, [(core, version)], receiver=result.recipient)
         for result in list_version_copy_statuses(core, version)
     ]
     return min(requests, key=lambda request: any(iter_unmet_conditions(request)))

@@ -36,21 +36,25 @@ def check_permit_not_expired(request: AccessRequest[AccessKind]) -> Iterator[Unm
 
 def check_work_may_continue(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """The permit has not expired. Or work has begun under it and has no result yet, and its intent has not expired."""
-    for held in request.permits:
-        expires = held.intent.body.expires if _has_unfinished_work(held) else held.permit.body.expires
-        if held.core.clock.now() >= max(expires, held.permit.body.expires):
-            yield _build_expired_permit_condition(held.core, "the current one has expired")
+    for coalition_permit in request.permits:
+        expires = (
+            coalition_permit.intent.body.expires
+            if _has_unfinished_work(coalition_permit)
+            else coalition_permit.permit.body.expires
+        )
+        if coalition_permit.core.clock.now() >= max(expires, coalition_permit.permit.body.expires):
+            yield _build_expired_permit_condition(coalition_permit.core, "the current one has expired")
 
 
-def _has_unfinished_work(held: CoalitionPermit) -> bool:
-    work = held.core.holdings.list_permit_records(held.permit.id)
-    ended = {record.body.start for record in work if isinstance(record.body, MaterializationRecord)}
-    return any(isinstance(record.body, Start) and record.id not in ended for record in work)
+def _has_unfinished_work(coalition_permit: CoalitionPermit) -> bool:
+    work = coalition_permit.core.record_set.list_permit_records(coalition_permit.permit.id)
+    finished_starts = {record.body.start for record in work if isinstance(record.body, MaterializationRecord)}
+    return any(isinstance(record.body, Start) and record.id not in finished_starts for record in work)
 
 
 def check_permit_epoch_is_current(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     for core, _, permit in request.permits:
-        if permit.body.epoch != core.holdings.epoch.id:
+        if permit.body.epoch != core.record_set.epoch.id:
             yield _build_expired_permit_condition(
                 core, "the coalition's members or policies have changed since the current one was issued"
             )
@@ -59,7 +63,7 @@ def check_permit_epoch_is_current(request: AccessRequest[AccessKind]) -> Iterato
 def check_owner_policies_unchanged(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """No owner of an input has published rules since the members were asked."""
     for core, intent, permit in request.permits:
-        for owner in list_owners_with_new_rules(core.holdings, intent, permit):
+        for owner in list_owners_with_new_rules(core.record_set, intent, permit):
             yield _build_expired_permit_condition(
                 core, f"{owner} has changed its owner policy since the current one was issued"
             )
@@ -68,14 +72,14 @@ def check_owner_policies_unchanged(request: AccessRequest[AccessKind]) -> Iterat
 def check_permit_certificate(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """The votes carry the permit, and all records that it rests on are held. A reader could leave out a revoked one."""
     for core, intent, permit in request.permits:
-        holdings = core.holdings
-        votes = {vote.id: vote for vote in holdings.get_all(permit.body.votes, Vote)}
-        problem = find_permit_problem(permit, intent, votes, holdings.epoch)
+        record_set = core.record_set
+        votes = {vote.id: vote for vote in record_set.get_all(permit.body.votes, Vote)}
+        problem = find_permit_problem(permit, intent, votes, record_set.epoch)
         if problem is not None:
             text = f"the permit is invalid: {convert_cause_to_reason(problem.cause).describe()}"
             yield UnmetCondition(CodedReason("key_refused", message=text), core)
-        ask = holdings.get(permit.body.ask, VoteRequest)
-        if ask is None or not all(map(holdings.get, ask.body.relied)):
+        vote_request = record_set.get(permit.body.ask, VoteRequest)
+        if vote_request is None or not all(map(record_set.get, vote_request.body.relied)):
             yield UnmetCondition(
                 CodedReason("key_refused", message="records that the permit depends on are missing"), core
             )
@@ -84,7 +88,7 @@ def check_permit_certificate(request: AccessRequest[AccessKind]) -> Iterator[Unm
 def check_no_adverse_records(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """No later record speaks against the permit, its inputs, its approvals, its credentials or their delegations."""
     for core, intent, permit in request.permits:
-        if is_permit_invalidated(core.holdings, intent, permit):
+        if is_permit_invalidated(core.record_set, intent, permit):
             text = "a record received after the decision, such as a revocation, invalidates the permit"
             yield UnmetCondition(CodedReason("adverse_held", message=text), core)
 
@@ -92,10 +96,10 @@ def check_no_adverse_records(request: AccessRequest[AccessKind]) -> Iterator[Unm
 def check_permit_still_has_quorum(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """The permit has its quorum without the members that are shown to have voted twice."""
     for core, _, permit in request.permits:
-        holdings = core.holdings
-        epoch, votes = holdings.epochs.get(permit.body.epoch), holdings.get_all(permit.body.votes, Vote)
+        record_set = core.record_set
+        epoch, votes = record_set.epochs.get(permit.body.epoch), record_set.get_all(permit.body.votes, Vote)
         voters = (
-            find_decisive_double_voters(votes, epoch, holdings.find_double_voters(epoch.id))
+            find_decisive_double_voters(votes, epoch, record_set.find_double_voters(epoch.id))
             if epoch is not None
             else ()
         )
@@ -113,16 +117,18 @@ def check_permit_still_has_quorum(request: AccessRequest[AccessKind]) -> Iterato
 
 def check_no_export_under_restored_rules(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """No export or external effect begins under the rules of a coalition of one, while a restore is unconfirmed."""
-    if request.core.restored.find_unconfirmed_restore() is None:
+    if request.core.restore_state.find_unconfirmed_restore() is None:
         return
     groups = ((core, group) for core, intent, _ in request.permits for group in intent.body.classes)
-    leaving = {
+    outgoing_assets = {
         group.asset
         for core, group in groups
         if group.external_effect or get_export_kind(require_governance(core), group.asset)
     }
-    for core, intent, _ in (held for held in request.permits if held.core.is_sole_member):
-        for asset in sorted(leaving.intersection(group.asset for group in intent.body.classes)):
+    for core, intent, _ in (
+        coalition_permit for coalition_permit in request.permits if coalition_permit.core.is_sole_member
+    ):
+        for asset in sorted(outgoing_assets.intersection(group.asset for group in intent.body.classes)):
             doubt = (
                 f"{core.name} may have since changed its rules for {format_local_asset_name(core, asset)},"
                 " which is an export"

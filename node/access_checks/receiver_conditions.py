@@ -70,12 +70,14 @@ def check_receiver_is_member(request: AccessRequest[AccessKind]) -> Iterator[Unm
                     f"{asset} was decided by the coalition {holder.name}, which has since removed your"
                     " organization"
                 )
-                leave = f"comity coalition leave --immediately --coalition {holder.coalition.hex()[:16]}"
+                leave_command = (
+                    f"comity coalition leave --immediately --coalition {holder.coalition.hex()[:16]}"
+                )
                 yield UnmetCondition(
                     CodedReason("member_left", message=text),
                     None,
                     asset,
-                    f"To continue without that coalition's rules, run: {leave}",
+                    f"To continue without that coalition's rules, run: {leave_command}",
                 )
 
 
@@ -91,18 +93,21 @@ def check_asset_is_shared(request: AccessRequest[AccessKind]) -> Iterator[UnmetC
 
 def check_share_confirmed_after_restore(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """No restore waits for a confirmation. Only this node knew whether a share was stopped."""
-    if request.core.restored.find_unconfirmed_restore() is not None:
+    if request.core.restore_state.find_unconfirmed_restore() is not None:
         yield UnmetCondition.from_refusal(
             build_unconfirmed_restore_error(request.core, "a share may have been stopped since then")
         )
 
 
 def _iter_unmet_release_conditions(
-    request: AccessRequest[AccessKind], part: Callable[[ReleaseNeeds], ReleaseNeeds]
+    request: AccessRequest[AccessKind], select_needs: Callable[[ReleaseNeeds], ReleaseNeeds]
 ) -> Iterator[UnmetCondition]:
-    for core, version, reader, lacks in request.missing_releases:
+    for core, version, reader, unmet_needs in request.missing_releases:
         for cause in explain_missing_permissions(
-            version.body.asset, reader, part(lacks), _get_coalition_name_for_hint(request, core, version)
+            version.body.asset,
+            reader,
+            select_needs(unmet_needs),
+            _get_coalition_name_for_hint(request, core, version),
         ):
             yield UnmetCondition(cause, core, version.body.asset)
 
@@ -113,34 +118,38 @@ def _get_coalition_name_for_hint(
     """The coalition's name for a command, unless only the receiver's coalition has releases."""
     shared = [holder for holder, _ in list_shareable_records(core, version, request.receiver)]
     others = (holder for holder, _ in list_records_across_coalitions(core, version) if holder not in shared)
-    is_named = any(bundle.policy.releases for holder in others for bundle in holder.policies)
-    return core.name if is_named else ""
+    needs_name = any(bundle.policy.releases for holder in others for bundle in holder.policies)
+    return core.name if needs_name else ""
 
 
 def check_release_covers_version(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    return _iter_unmet_release_conditions(request, lambda lacks: ReleaseNeeds(withheld=lacks.withheld))
+    return _iter_unmet_release_conditions(
+        request, lambda unmet_needs: ReleaseNeeds(withheld=unmet_needs.withheld)
+    )
 
 
 def check_asset_is_approved(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """The approvals that cover all versions of an asset are in force."""
 
-    def select_asset_approvals(lacks: ReleaseNeeds) -> ReleaseNeeds:
+    def select_asset_approvals(unmet_needs: ReleaseNeeds) -> ReleaseNeeds:
         return ReleaseNeeds(
-            approvals=tuple(name for name in lacks.approvals if name not in lacks.each_version)
+            approvals=tuple(name for name in unmet_needs.approvals if name not in unmet_needs.each_version)
         )
 
     yield from _iter_unmet_release_conditions(request, select_asset_approvals)
-    for core, version, _, lacks in request.missing_releases:
-        for cause in list_unconfirmed_approver_causes(core, lacks.approvals):
+    for core, version, _, unmet_needs in request.missing_releases:
+        for cause in list_unconfirmed_approver_causes(core, unmet_needs.approvals):
             yield UnmetCondition(cause, None, version.body.asset)
 
 
 def check_owner_consent(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """Require the other owners' consent if a policy has releases, or if an owner's share excludes the receiver."""
-    yield from _iter_unmet_release_conditions(request, lambda lacks: ReleaseNeeds(owners=lacks.owners))
-    for held in request.versions:
-        for core, version in list_shareable_records(*held, request.receiver):
-            partners = sorted(core.holdings.epoch.members.keys() - {core.identity.member})
+    yield from _iter_unmet_release_conditions(
+        request, lambda unmet_needs: ReleaseNeeds(owners=unmet_needs.owners)
+    )
+    for coalition_version in request.versions:
+        for core, version in list_shareable_records(*coalition_version, request.receiver):
+            partners = sorted(core.record_set.epoch.members.keys() - {core.identity.member})
             for reader in partners if request.receiver == EVERYBODY else [request.receiver]:
                 yield from _check_recipient_lists(core, version, reader)
 
@@ -150,7 +159,7 @@ def _check_recipient_lists(
 ) -> Iterator[UnmetCondition]:
     asset = version.body.asset
     for origin, owner, source in find_exclusions(core, version, reader):
-        is_member = reader in origin.holdings.epoch.members
+        is_member = reader in origin.record_set.epoch.members
         cause = explain_exclusion(asset, reader, owner, source, origin.name, is_member=is_member)
         yield UnmetCondition(cause, origin if source else None, asset)
 
@@ -158,50 +167,50 @@ def _check_recipient_lists(
 def check_cross_coalition_consent(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """The owners behind a crossing into the receiver's coalition still agree to it."""
     for version in request.versions:
-        for core, twin in list_shareable_records(*version, request.receiver):
-            for owner in find_owners_without_consent(core, twin, request.receiver):
+        for core, counterpart in list_shareable_records(*version, request.receiver):
+            for owner in find_owners_without_consent(core, counterpart, request.receiver):
                 # The owner may be a member of another coalition only, so a partner is not told.
                 yield UnmetCondition(
-                    explain_missing_transfer_consent(twin.body, request.receiver, owner),
+                    explain_missing_transfer_consent(counterpart.body, request.receiver, owner),
                     None,
-                    twin.body.asset,
+                    counterpart.body.asset,
                 )
 
 
 def check_query_response_receiver(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """An answer goes to its asker, while its question and its offer stand, and no rule or list has changed."""
-    for core, answer in request.versions:
-        if not is_site_response_asset(answer.body.asset):
+    for core, response in request.versions:
+        if not is_site_response_asset(response.body.asset):
             continue
-        reason = _explain_withheld_response(core, answer, request.receiver) or explain_outdated_result(
-            core, answer, request.receiver
+        reason = _explain_withheld_response(core, response, request.receiver) or explain_outdated_result(
+            core, response, request.receiver
         )
         if reason:
-            yield UnmetCondition(CodedReason("copy_outdated", message=reason), None, answer.body.asset)
+            yield UnmetCondition(CodedReason("copy_outdated", message=reason), None, response.body.asset)
 
 
-def _explain_withheld_response(core: CoalitionCore, answer: VersionRecord, receiver: str) -> str:
-    for holder, twin in list_records_across_coalitions(core, answer):
-        question, offer = (
-            find_originating_query(holder.holdings, twin),
-            find_originating_offer(holder.holdings, twin),
+def _explain_withheld_response(core: CoalitionCore, response: VersionRecord, receiver: str) -> str:
+    for holder, counterpart in list_records_across_coalitions(core, response):
+        query, offer = (
+            find_originating_query(holder.record_set, counterpart),
+            find_originating_offer(holder.record_set, counterpart),
         )
-        if question is None or offer is None:
+        if query is None or offer is None:
             continue
-        if receiver != question.member:
-            return f"only {question.member}, which submitted the query, can receive it"
-        if is_withdrawn(holder.holdings, offer):
+        if receiver != query.member:
+            return f"only {query.member}, which submitted the query, can receive it"
+        if is_withdrawn(holder.record_set, offer):
             return "the offer it was based on was withdrawn or replaced"
-        return explain_query_declined(holder, question)
+        return explain_query_declined(holder, query)
     return "this node does not have the query and offer that it was based on"
 
 
 # Results
 
 
-def _select_version_approvals(lacks: ReleaseNeeds) -> ReleaseNeeds:
-    unapproved = tuple(name for name in lacks.approvals if name in lacks.each_version)
-    return ReleaseNeeds(approvals=unapproved, each_version=lacks.each_version)
+def _select_version_approvals(unmet_needs: ReleaseNeeds) -> ReleaseNeeds:
+    unapproved = tuple(name for name in unmet_needs.approvals if name in unmet_needs.each_version)
+    return ReleaseNeeds(approvals=unapproved, each_version=unmet_needs.each_version)
 
 
 def check_result_is_approved(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
@@ -212,16 +221,16 @@ def check_result_not_declined(request: AccessRequest[AccessKind]) -> Iterator[Un
     """A decline counts only from a person of the writer, in a class that approves each version. It never expires."""
     if not request.results:
         return
-    for core, result, reader, lacks in request.missing_releases:
-        for answer, classes in iter_copy_decisions(
-            core.holdings, require_governance(core), result, reader, core.clock.now()
+    for core, result, reader, unmet_needs in request.missing_releases:
+        for response, classes in iter_copy_decisions(
+            core.record_set, require_governance(core), result, reader, core.clock.now()
         ):
-            if answer.body.claim != COPY_DECLINED:
+            if response.body.claim != COPY_DECLINED:
                 continue
-            if set(classes).isdisjoint(lacks.each_version):
+            if set(classes).isdisjoint(unmet_needs.each_version):
                 continue
-            person = getattr(get_signing_credential(core, answer), "subject", "")
-            text = f"{person} declined it: {quote_if_needed(str(answer.body.parameters.get('reason', '')))}"
+            person = getattr(get_signing_credential(core, response), "subject", "")
+            text = f"{person} declined it: {quote_if_needed(str(response.body.parameters.get('reason', '')))}"
             yield UnmetCondition(CodedReason("copy_declined", message=text), core, result.body.asset)
 
 
@@ -243,27 +252,27 @@ def check_result_was_copied(request: AccessRequest[AccessKind]) -> Iterator[Unme
             yield UnmetCondition(CodedReason("copy_not_approved", message=text), core, result.body.asset)
     if not request.results:
         return
-    for lack in request.missing_releases:
-        unapproved = _select_version_approvals(lack.lacking)
-        if unapproved and not _was_approved_when_copied(lack):
-            for cause in explain_missing_permissions(lack.made.body.asset, lack.reader, unapproved):
-                yield UnmetCondition(cause, lack.core, lack.made.body.asset)
+    for missing in request.missing_releases:
+        unapproved = _select_version_approvals(missing.needs)
+        if unapproved and not _was_approved_when_copied(missing):
+            for cause in explain_missing_permissions(missing.version.body.asset, missing.reader, unapproved):
+                yield UnmetCondition(cause, missing.core, missing.version.body.asset)
 
 
 def _list_copy_times(core: CoalitionCore, version: VersionRecord, receiver: str) -> list[int]:
     copies = (
-        holder.holdings.get(find_copy_record_id(holder.holdings, twin, receiver))
-        for holder, twin in list_records_across_coalitions(core, version)
+        holder.record_set.get(find_copy_record_id(holder.record_set, counterpart, receiver))
+        for holder, counterpart in list_records_across_coalitions(core, version)
     )
     return [copy.header.at for copy in copies if copy is not None]
 
 
-def _was_approved_when_copied(lack: MissingReleases) -> bool:
-    core, result, reader, _ = lack
+def _was_approved_when_copied(missing: MissingReleases) -> bool:
+    core, result, reader, _ = missing
     times = _list_copy_times(core, result, reader)
     return any(
         not _select_version_approvals(
-            find_release_needs(core.holdings, require_governance(core), result, reader, at)
+            find_release_needs(core.record_set, require_governance(core), result, reader, at)
         )
         for at in times
     )

@@ -88,9 +88,9 @@ class MissingReleases(NamedTuple):
     """The releases and agreements that one record of a version lacks for one reader."""
 
     core: CoalitionCore
-    made: VersionRecord
+    version: VersionRecord
     reader: str
-    lacking: ReleaseNeeds
+    needs: ReleaseNeeds
 
 
 @dataclass(frozen=True)
@@ -108,13 +108,17 @@ class AccessRequest(Generic[U_co]):
     versions: Sequence[CoalitionVersion] = ()
     permits: Sequence[CoalitionPermit] = ()
     receiver: str = ""
-    in_clear: bool = False
+    is_unencrypted: bool = False
 
     @cached_property
     def records(self) -> list[CoalitionVersion]:
         """The records of the versions in all of their coalitions."""
-        twins = (twin for version in self.versions for twin in list_records_across_coalitions(*version))
-        return list({record.id: (core, record) for core, record in twins}.values())
+        counterparts = (
+            counterpart
+            for version in self.versions
+            for counterpart in list_records_across_coalitions(*version)
+        )
+        return list({record.id: (core, record) for core, record in counterparts}.values())
 
     @cached_property
     def findings(self) -> list[tuple[CoalitionVersion, Finding]]:
@@ -130,13 +134,15 @@ class AccessRequest(Generic[U_co]):
 
     @cached_property
     def missing_releases(self) -> list[MissingReleases]:
-        return [lack for version in self.versions for lack in self._iter_missing_releases(version)]
+        return [missing for version in self.versions for missing in self._iter_missing_releases(version)]
 
     def _iter_missing_releases(self, version: CoalitionVersion) -> Iterator[MissingReleases]:
         is_one_approval = is_subject_to_version_approval(*version, self.receiver)
-        for core, twin in list_records_across_coalitions(*version):
-            by_reader = find_release_blockers(core, twin, self.receiver)
+        for core, counterpart in list_records_across_coalitions(*version):
+            by_reader = find_release_blockers(core, counterpart, self.receiver)
             if is_one_approval:
                 # One approval of a version serves all readers of a shared location.
                 by_reader = {self.receiver: merge_release_blockers(by_reader.values())}
-            yield from (MissingReleases(core, twin, reader, lacking) for reader, lacking in by_reader.items())
+            yield from (
+                MissingReleases(core, counterpart, reader, needs) for reader, needs in by_reader.items()
+            )

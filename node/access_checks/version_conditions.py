@@ -49,10 +49,10 @@ def check_lineage_is_valid(request: AccessRequest[AccessKind]) -> Iterator[Unmet
 
 
 def _iter_conditions_from_findings(
-    request: AccessRequest[AccessKind], is_meant: Callable[[str], bool]
+    request: AccessRequest[AccessKind], matches_code: Callable[[str], bool]
 ) -> Iterator[UnmetCondition]:
     for (core, version), finding in request.findings:
-        if is_meant(finding.cause.code):
+        if matches_code(finding.cause.code):
             yield UnmetCondition(convert_cause_to_reason(finding.cause), core, version.body.asset)
 
 
@@ -95,16 +95,20 @@ def _explain_required_decision(other: CoalitionCore, core: CoalitionCore, versio
     """
     if not is_asset_governed(other, version.body.asset):
         return ""
-    later = (restore for restore in core.restored.read() if not restore.is_before_record(version.record))
+    later = (
+        restore
+        for restore in core.restore_state.read_restores()
+        if not restore.is_before_record(version.record)
+    )
     if any(restore.backup <= version.header.at for restore in later):
         return f"it was created after the backup, so its record in {other.name} was lost in the restore"
     reason = f"{other.name} never voted on it, and that coalition's rules would restrict it"
     if any(bundle.policy.releases for bundle in other.policies):
         return reason
-    intent = core.holdings.get(version.body.intent, Intent)
+    intent = core.record_set.get(version.body.intent, Intent)
     if intent is None:
         return reason
-    return reason if would_withhold(other.holdings, require_governance(other), version, intent) else ""
+    return reason if would_withhold(other.record_set, require_governance(other), version, intent) else ""
 
 
 def check_applied_filter_lists_current(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
@@ -113,7 +117,7 @@ def check_applied_filter_lists_current(request: AccessRequest[AccessKind]) -> It
         try:
             require_current_lists_for_copy(
                 core,
-                (twin for _, twin in list_records_across_coalitions(core, version)),
+                (counterpart for _, counterpart in list_records_across_coalitions(core, version)),
                 version.header.realm,
             )
         except RequestRefusedError as refusal:
@@ -122,7 +126,7 @@ def check_applied_filter_lists_current(request: AccessRequest[AccessKind]) -> It
 
 def check_restore_is_confirmed(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """No restore waits for a confirmation, or partners have kept the rules of all coalitions that govern a version."""
-    if request.core.restored.find_unconfirmed_restore() is None:
+    if request.core.restore_state.find_unconfirmed_restore() is None:
         return
     for core, version in request.records:
         if core.is_sole_member:
@@ -135,8 +139,8 @@ def check_restore_is_confirmed(request: AccessRequest[AccessKind]) -> Iterator[U
 def check_sealed_if_required(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     for core, version in request.versions:
         # The node keeps a version's file as it was written. A store may have sealed its own file since.
-        in_clear = not version.body.seal if request.use == "fetch" else request.in_clear
-        if not in_clear:
+        is_unencrypted = not version.body.seal if request.use == "fetch" else request.is_unencrypted
+        if not is_unencrypted:
             continue
         if must_be_sealed(core, version):
             asset = version.body.asset

@@ -9,7 +9,7 @@ from typing import Final
 
 import trio
 
-SHARE: Final = 0.1
+THREAD_TIME_SHARE: Final = 0.1
 """The part of the thread's time for the uncounted calls of one agent, once it has used `BURST_S`."""
 BURST_S: Final = 5.0
 """The time in the thread that an agent's uncounted calls get without a pause. It is enough to list 200 tables."""
@@ -19,38 +19,40 @@ class AgentCallQueue:
     """Queues the calls of all agents for the thread that votes."""
 
     def __init__(self) -> None:
-        self._thread = trio.Lock()
-        self._queues: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
-        self._paid_at: defaultdict[str, float] = defaultdict(float)
-        self._waits: dict[str, tuple[trio.CancelScope, trio.Event]] = {}
+        self._thread_lock = trio.Lock()
+        self._agent_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
+        self._budget_restored_at: defaultdict[str, float] = defaultdict(float)
+        self._waiters: dict[str, tuple[trio.CancelScope, trio.Event]] = {}
 
     @asynccontextmanager
     async def acquire_worker_thread(self, agent: str, *, is_counted: bool) -> AsyncGenerator[None]:
         """A turn in the thread. Agents queue here, so a vote waits for one of their turns at most."""
         if is_counted:
-            async with self._thread:
+            async with self._thread_lock:
                 yield
             return
-        async with self._queues[agent]:
-            await trio.sleep_until(self._paid_at[agent] - BURST_S / SHARE)
-            async with self._thread:
-                began = trio.current_time()
+        async with self._agent_locks[agent]:
+            await trio.sleep_until(self._budget_restored_at[agent] - BURST_S / THREAD_TIME_SHARE)
+            async with self._thread_lock:
+                started_at = trio.current_time()
                 try:
                     yield
                 finally:
-                    used_s = trio.current_time() - began
-                    self._paid_at[agent] = max(self._paid_at[agent], began) + used_s / SHARE
+                    used_s = trio.current_time() - started_at
+                    self._budget_restored_at[agent] = (
+                        max(self._budget_restored_at[agent], started_at) + used_s / THREAD_TIME_SHARE
+                    )
 
     @asynccontextmanager
     async def register_sole_waiter(self, request: str) -> AsyncGenerator[None]:
         """Be the one call that waits for a request. It cancels an earlier call, and a later one cancels it."""
-        while (earlier := self._waits.get(request)) is not None:
+        while (earlier := self._waiters.get(request)) is not None:
             earlier[0].cancel()
             await earlier[1].wait()
-        scope, ended = self._waits[request] = trio.CancelScope(), trio.Event()
+        scope, finished = self._waiters[request] = trio.CancelScope(), trio.Event()
         try:
             with scope:
                 yield
         finally:
-            del self._waits[request]
-            ended.set()
+            del self._waiters[request]
+            finished.set()

@@ -26,7 +26,7 @@ from comity.protocol.serialization.identifiers import matches_pattern
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 from comity.protocol.serialization.verified import VerifiedRecord, has_body_type
 
-TICKET_AGE_S: Final = 300
+TICKET_CLOCK_SKEW_S: Final = 300
 """How far the time of a call's ticket may be from the node's: as far as the clocks of members."""
 
 
@@ -71,8 +71,8 @@ class Agent:
         """Its credentials, and all above them."""
         return [
             link.body
-            for core, own in self.credentials.items()
-            for link in get_credential_chain(own.id, core.holdings)
+            for core, own_credential in self.credentials.items()
+            for link in get_credential_chain(own_credential.id, core.record_set)
         ]
 
     def get_row_limit(self) -> int:
@@ -81,9 +81,11 @@ class Agent:
     def count_remaining_requests(self) -> int | None:
         """The requests that it may still make today. Those of a delegate count for its delegators, too."""
         today, requests = get_start_of_day(self.core), get_agent_requests(self.core)
-        limited = (link for link in self.list_credential_chain() if link.requests_max)
-        left = (max(0, link.requests_max - requests.count(link.subject, today)) for link in limited)
-        return min(left, default=None)
+        limited_links = (link for link in self.list_credential_chain() if link.requests_max)
+        remaining = (
+            max(0, link.requests_max - requests.count(link.subject, today)) for link in limited_links
+        )
+        return min(remaining, default=None)
 
     def require_active_credentials(self) -> None:
         """Raises: Refused: `agent_suspended`, `credential_ended`, `restore_unconfirmed`, `store_set_back`."""
@@ -91,14 +93,16 @@ class Agent:
             state = compute_credential_state(core, credential, {}, core.clock.now())["state"]
             if state == "suspended":
                 until = get_active_suspension_end(core, credential)
-                ends = f"until {format_utc_timestamp(until)}" if until else "or its credential was narrowed"
+                suspension_text = (
+                    f"until {format_utc_timestamp(until)}" if until else "or its credential was narrowed"
+                )
                 hint = (
                     "Try again after the suspension ends."
                     if until
                     else "Retry once. If the call still fails, tell the person you are working for."
                 )
                 raise RequestRefusedError(
-                    "agent_suspended", f"{self.subject} is suspended {ends}.", 403, hint
+                    "agent_suspended", f"{self.subject} is suspended {suspension_text}.", 403, hint
                 )
             if state != "in force":
                 hint = "Ask the person you are working for to delegate a new credential."
@@ -126,24 +130,24 @@ class Agent:
         get_agent_requests(self.core).save(request)
 
 
-def authenticate_agent_call(core: CoalitionCore, form: ToolCallRequest) -> Agent:
+def authenticate_agent_call(core: CoalitionCore, agent_call: ToolCallRequest) -> Agent:
     """The agent whose key has signed this call, just now and for the first time.
 
     Raises:
         Refused: `ticket_unverified`, `ticket_used`.
     """
     try:
-        agent, tickets = verify_agent_tickets(core, form.tickets)
-        run = form.compute_run_id()
+        agent, tickets = verify_agent_tickets(core, agent_call.tickets)
+        run = agent_call.compute_run_id()
     except (ValueError, DecodeError, VerificationError) as exc:
         raise RequestRefusedError(
             "ticket_unverified", f"Cannot verify the tickets for this call: {exc}", 403
         ) from exc
     for ticket in tickets:
-        if ticket.body.run != run or abs(core.clock.now() - ticket.header.at) > TICKET_AGE_S:
+        if ticket.body.run != run or abs(core.clock.now() - ticket.header.at) > TICKET_CLOCK_SKEW_S:
             text = (
                 "The ticket is for a different call, or its timestamp differs from the node's clock by more"
-                f" than {TICKET_AGE_S} s."
+                f" than {TICKET_CLOCK_SKEW_S} s."
             )
             raise RequestRefusedError("ticket_unverified", text, 403)
     if get_agent_requests(core).get(run) is not None:
@@ -161,14 +165,14 @@ def verify_agent_tickets(core: CoalitionCore, text: str) -> tuple[Agent, list[Ve
     credentials: dict[CoalitionCore, VerifiedRecord[Credential]] = {}
     tickets: list[VerifiedRecord[LaunchTicket]] = []
     for record in decode_ticket_records(base64.b64decode(text, validate=True))[: len(cores)]:
-        there = cores.get(record.header.coalition or b"", core)
-        held = there.holdings.get(record.header.authority, Credential)
-        ticket = verify_record(record, there.holdings.directory)
-        if held is None or not has_body_type(ticket, LaunchTicket):
+        ticket_core = cores.get(record.header.coalition or b"", core)
+        credential = ticket_core.record_set.get(record.header.authority, Credential)
+        ticket = verify_record(record, ticket_core.record_set.directory)
+        if credential is None or not has_body_type(ticket, LaunchTicket):
             raise ValueError(
                 "one of the submitted records is not a launch ticket signed with a known credential"
             )
-        credentials[there] = held
+        credentials[ticket_core] = credential
         tickets.append(ticket)
     holders = {
         (record.member, record.body.subject_kind, record.body.subject) for record in credentials.values()

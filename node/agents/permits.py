@@ -31,7 +31,7 @@ from comity.node.core.service import CoalitionService
 from comity.node.derived_state.agents import get_agent_requests
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.sealing import iter_permitted_inputs
-from comity.node.derived_state.step_responses import PERMITTED, UNSETTLED
+from comity.node.derived_state.step_responses import PENDING_OUTCOMES, PERMITTED_OUTCOMES
 from comity.node.intents.deciding import decisions, intent_submission
 from comity.node.intents.drafting import coalition_drafts
 from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
@@ -42,15 +42,15 @@ from comity.node.store.agent_requests import AgentRequest
 from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.decision_inputs.code_reviews import compute_sql_source_digest
 from comity.protocol.errors import ComityError
-from comity.protocol.limits import ASK_AGE_S_MAX
+from comity.protocol.limits import VOTE_REQUEST_AGE_S_MAX
 
-VOTES_S: Final = 10.0
+VOTE_TIMEOUT_S: Final = 10.0
 """How long a first answer waits for the votes of the members."""
-LOOK_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 """Time between two polls of an intent that sends no notice of a change, such as that of a further coalition."""
-OPENINGS_MAX: Final = 64
+REUSABLE_PERMITS_MAX: Final = 64
 """The newest permits of an agent that are tried for a query, before a new one is asked for."""
-OF_STATEMENT: Final = ("sql_wrong", "not_a_query", "query_timeout", "query_memory", "answer_large")
+STATEMENT_ERROR_CODES: Final = ("sql_wrong", "not_a_query", "query_timeout", "query_memory", "answer_large")
 T = TypeVar("T")
 
 
@@ -79,7 +79,10 @@ class PermittedCall:
         step = catalogue.build_base_step(self.request, [], None)
         steps = [catalogue.build_extract_step(step, tables, self.agent.first_credential.member)]
         steps += [catalogue.build_result_step(step, asset, None)] if asset else []
-        return [_find_latest_filter_lists(self.service.core, form, self.agent.realm) for form in steps]
+        return [
+            _find_latest_filter_lists(self.service.core, candidate_step, self.agent.realm)
+            for candidate_step in steps
+        ]
 
     def _matches_existing_intent(self, step: StepRequest, intent: str) -> bool:
         """Whether a step would be drafted as an intent was: with the same inputs and lists, way and coalitions."""
@@ -88,30 +91,35 @@ class PermittedCall:
             parts = coalition_drafts.draft_step_intents(core, add_filter_list_inputs(core, step), defaults)
         except RequestRefusedError:
             return False
-        rows = {holder: holder.store.get_intent(own) for holder, own in list_linked_intents(core, intent_id)}
-        filed = {holder: row.dedup for holder, row in rows.items() if row is not None}
-        return bool(parts) and filed == {part.core: part.chosen.draft.dedup for part in parts}
+        rows = {
+            coalition_core: coalition_core.store.get_intent(local_intent)
+            for coalition_core, local_intent in list_linked_intents(core, intent_id)
+        }
+        submitted_keys = {
+            coalition_core: row.dedup for coalition_core, row in rows.items() if row is not None
+        }
+        return bool(parts) and submitted_keys == {part.core: part.chosen.draft.dedup for part in parts}
 
-    async def _require_unchanged_decision(self, decided: PermittedStep, *, may_have_waited: bool) -> None:
+    async def _require_unchanged_decision(self, permitted: PermittedStep, *, may_have_waited: bool) -> None:
         """Check that a decision permits the same as before. After a wait, its inputs must also be the newest.
 
         Raises:
             OutdatedError: it does not.
         """
-        before = decided.answer
-        if before.intent and (
+        earlier_response = permitted.answer
+        if earlier_response.intent and (
             (
                 may_have_waited
                 and not await self._call_on_worker_thread(
-                    self._matches_existing_intent, decided.form, before.intent
+                    self._matches_existing_intent, permitted.form, earlier_response.intent
                 )
             )
-            or (await self._await_votes(before, None)).outputs != before.outputs
+            or (await self._await_votes(earlier_response, None)).outputs != earlier_response.outputs
         ):
             raise StaleDecisionError
 
     async def _obtain_extract_decision(
-        self, tables: list[QueryTable], context: StepMeasurement | None, ends: float | None
+        self, tables: list[QueryTable], context: StepMeasurement | None, deadline: float | None
     ) -> tuple[PermittedStep, list[QueryTable]]:
         """The decision on an extract that has these tables, and all of its tables. An earlier permit may serve."""
         request, member = self.request, self.agent.first_credential.member
@@ -120,20 +128,20 @@ class PermittedCall:
                 catalogue.build_base_step(request, [], context), StepResponse("", "execute")
             ), []
         for earlier in await self._call_on_worker_thread(self._find_reusable_requests):
-            reopened = await self._call_on_worker_thread(
+            reusable = await self._call_on_worker_thread(
                 self._find_reusable_decision, earlier, tables, context
             )
-            if reopened is not None and reopened[0].answer.outcome in PERMITTED:
-                answer = await self._await_votes(reopened[0].answer, None)
-                if answer.outcome in PERMITTED:
-                    request.intents, request.opens = [answer.intent], earlier.id == request.id
-                    return PermittedStep(reopened[0].form, answer), reopened[1]
+            if reusable is not None and reusable[0].answer.outcome in PERMITTED_OUTCOMES:
+                response = await self._await_votes(reusable[0].answer, None)
+                if response.outcome in PERMITTED_OUTCOMES:
+                    request.intents, request.opens = [response.intent], earlier.id == request.id
+                    return PermittedStep(reusable[0].form, response), reusable[1]
             self.outdated.append(earlier.intents[0])
         step = await self._call_on_worker_thread(
             catalogue.build_extract_step, catalogue.build_base_step(request, tables, context), tables, member
         )
         request.intents, request.opens = [], True
-        return PermittedStep(step, await self._submit_and_await_votes(step, ends)), tables
+        return PermittedStep(step, await self._submit_and_await_votes(step, deadline)), tables
 
     def _find_reusable_requests(self) -> list[AgentRequest]:
         """The earlier requests whose extracts have this request's versions, the smallest first.
@@ -142,20 +150,20 @@ class PermittedCall:
         that has failed is skipped. Requests with other versions of these tables are noted as `outdated`.
         """
         request, now = self.request, self.service.core.clock.now()
-        openings = [
+        candidates = [
             earlier
             for earlier in get_agent_requests(self.service.core).list_with_reusable_permits(
-                request.agent, OPENINGS_MAX
+                request.agent, REUSABLE_PERMITS_MAX
             )
             if (earlier.credential, earlier.purpose) == (request.credential, request.purpose)
             and earlier.intents
             and earlier.intents[0] not in self.outdated
             and not (
                 earlier.outcome == "error"
-                and earlier.code not in OF_STATEMENT
+                and earlier.code not in STATEMENT_ERROR_CODES
                 and len(earlier.versions) > len(request.versions)
             )
-            and now < earlier.at + ASK_AGE_S_MAX
+            and now < earlier.at + VOTE_REQUEST_AGE_S_MAX
             and (
                 earlier.statement == request.statement
                 or not any(map(self._has_code_statements, (earlier, request)))
@@ -163,58 +171,62 @@ class PermittedCall:
         ]
         self.outdated.extend(
             earlier.intents[0]
-            for earlier in openings
+            for earlier in candidates
             if any(earlier.versions.get(name, ids) != ids for name, ids in request.versions.items())
         )
-        covering = (earlier for earlier in openings if request.versions.items() <= earlier.versions.items())
-        return sorted(covering, key=lambda opening: len(opening.versions))
+        covering = (earlier for earlier in candidates if request.versions.items() <= earlier.versions.items())
+        return sorted(covering, key=lambda candidate: len(candidate.versions))
 
     def _has_code_statements(self, request: AgentRequest) -> bool:
         """Whether somebody has signed as reviewer or author of a statement. Its permit then serves no other text."""
         source = compute_sql_source_digest(request.statement) if request.statement is not None else b""
-        return any(core.holdings.list_by_subject(source) for core in self.service.core.coalitions)
+        return any(core.record_set.list_by_subject(source) for core in self.service.core.coalitions)
 
     def _find_reusable_decision(
         self, earlier: AgentRequest, tables: list[QueryTable], context: StepMeasurement | None
     ) -> tuple[PermittedStep, list[QueryTable]] | None:
         """The decision on an earlier request and its tables, if a new request for them would be the same."""
-        known, intent = {table.asset: table for table in tables}, earlier.intents[0]
+        tables_by_asset, intent = {table.asset: table for table in tables}, earlier.intents[0]
         # A restored node continues no intent from before.
         with suppress(RequestRefusedError):
-            opened = [
-                known.get(name) or catalogue.require_queryable_table(self.agent, name)
+            extract_tables = [
+                tables_by_asset.get(name) or catalogue.require_queryable_table(self.agent, name)
                 for name in earlier.versions
             ]
-            step = catalogue.build_base_step(earlier, opened, context)
-            step = catalogue.build_extract_step(step, opened, self.agent.first_credential.member)
+            step = catalogue.build_base_step(earlier, extract_tables, context)
+            step = catalogue.build_extract_step(step, extract_tables, self.agent.first_credential.member)
             if self._matches_existing_intent(step, intent):
                 return PermittedStep(
                     step, decisions.resolve_step_decision(self.service.core, bytes.fromhex(intent))
-                ), opened
+                ), extract_tables
         return None
 
-    async def _submit_and_await_votes(self, step: StepRequest, ends: float | None) -> StepResponse:
+    async def _submit_and_await_votes(self, step: StepRequest, deadline: float | None) -> StepResponse:
         def submit_and_save_request() -> StepResponse:
             core, request = self.service.core, self.request
-            answer = decisions.submit_step(core, step, self.defaults())
-            request.intents = [*request.intents, *filter(None, [answer.intent])]
+            response = decisions.submit_step(core, step, self.defaults())
+            request.intents = [*request.intents, *filter(None, [response.intent])]
             get_agent_requests(core).save(request)
-            return answer
+            return response
 
-        return await self._await_votes(await self._call_on_worker_thread(submit_and_save_request), ends)
+        return await self._await_votes(await self._call_on_worker_thread(submit_and_save_request), deadline)
 
-    async def _await_votes(self, answer: StepResponse, ends: float | None) -> StepResponse:
+    async def _await_votes(self, response: StepResponse, deadline: float | None) -> StepResponse:
         """The answer when the members have voted. With `ends`, it also waits for what is missing, until that time."""
-        if not answer.intent:
-            return answer
-        intent, first_ends = bytes.fromhex(answer.intent), trio.current_time() + VOTES_S
+        if not response.intent:
+            return response
+        intent, vote_deadline = bytes.fromhex(response.intent), trio.current_time() + VOTE_TIMEOUT_S
         while True:
-            answer = await self._call_on_worker_thread(_refresh_step_response, self.service.core, intent)
-            is_voted = answer.outcome == "held" or bool(answer.needs or answer.causes)
-            until = max(ends or 0.0, 0.0 if is_voted else first_ends)
-            if answer.outcome not in UNSETTLED or trio.current_time() >= until or answer.declined_approvals:
-                return answer
-            with trio.move_on_after(LOOK_S):
+            response = await self._call_on_worker_thread(_refresh_step_response, self.service.core, intent)
+            is_voted = response.outcome == "held" or bool(response.needs or response.causes)
+            until = max(deadline or 0.0, 0.0 if is_voted else vote_deadline)
+            if (
+                response.outcome not in PENDING_OUTCOMES
+                or trio.current_time() >= until
+                or response.declined_approvals
+            ):
+                return response
+            with trio.move_on_after(POLL_INTERVAL_S):
                 await self.service.get_intent_change_event(intent).wait()
 
 
@@ -230,20 +242,20 @@ def _find_latest_filter_lists(core: CoalitionCore, step: StepRequest, realm: str
 
 def _refresh_step_response(core: CoalitionCore, intent: bytes) -> StepResponse:
     """The answer to an intent. If its permit has lapsed, or would not be given now, the members are asked again."""
-    answer, is_stale = decisions.resolve_step_decision(core, intent), False
-    if answer.outcome not in PERMITTED:
-        return answer
-    for coalition, own in list_linked_intents(core, intent):
-        tracked = coalition.requester.get_tracked_intent(own)
+    response, is_stale = decisions.resolve_step_decision(core, intent), False
+    if response.outcome not in PERMITTED_OUTCOMES:
+        return response
+    for coalition, local_intent in list_linked_intents(core, intent):
+        tracked = coalition.requester.get_tracked_intent(local_intent)
         if (
             tracked is None
             or tracked.permit is None
-            or intent_submission.has_lapsed_permit(coalition, own)
+            or intent_submission.has_lapsed_permit(coalition, local_intent)
             or _would_vote_differently(coalition, tracked)
         ):
-            coalition.retry_vote_request(own)
+            coalition.retry_vote_request(local_intent)
             is_stale = True
-    return StepResponse(answer.intent, "defer") if is_stale else answer
+    return StepResponse(response.intent, "defer") if is_stale else response
 
 
 def _would_vote_differently(core: CoalitionCore, tracked: TrackedIntent) -> bool:
@@ -252,11 +264,11 @@ def _would_vote_differently(core: CoalitionCore, tracked: TrackedIntent) -> bool
     if own_vote is None:
         return False
     offered = tuple(offer.record for offer in tracked.offered)
-    judgement = evaluate_vote_request(
+    evaluation = evaluate_vote_request(
         build_draft_evaluation_context(core, IntentDraft(tracked.intent.record, offered, b"", b""))
     )
-    return isinstance(judgement, EvaluationFault) or extract_decisive_fields(
-        judgement.classes
+    return isinstance(evaluation, EvaluationFault) or extract_decisive_fields(
+        evaluation.classes
     ) != extract_decisive_fields(own_vote.body.judgements)
 
 
@@ -272,9 +284,9 @@ def authorize_extract_access(core: CoalitionCore, extract: StepResponse) -> Acce
         raise StaleDecisionError
     versions = [
         version
-        for holder, intent, permit in permits
+        for coalition_core, intent, permit in permits
         for version in iter_permitted_inputs(
-            holder, intent, list_permitted_groups(intent.body, permit.body.claims)
+            coalition_core, intent, list_permitted_groups(intent.body, permit.body.claims)
         )
     ]
     try:

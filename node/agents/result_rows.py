@@ -33,7 +33,7 @@ from comity.node.agents.runners import RunnerManager
 from comity.node.client.pool_client import decrypt_aggregates_file
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.result_preview_schemas import (
-    LOOKED,
+    PREVIEW_CLAIM,
     ResultPreviewJob,
     ResultPreviewRequest,
     ResultPreviewSection,
@@ -64,18 +64,18 @@ from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import has_body_type
 
-FRESH_S: Final = 60
+REQUEST_AGE_S_MAX: Final = 60
 """Seconds between the time of a request and the node's clock. The page signs with the node's time."""
-STATEMENTS_MAX: Final = 200
+OBSERVATIONS_MAX: Final = 200
 """Own observations on one version after which looks end. Many more could push an approval out of a query's answer."""
-SETUP: Final = (
+SETUP_HINT: Final = (
     'the operator must add a `[results]` section with `data = ["DATA DIRECTORY"]` to node.toml and'
     " restart the node"
 )
 
 
 async def preview_result(
-    service: CoalitionService, runners: RunnerManager, form: ResultPreviewRequest
+    service: CoalitionService, runners: RunnerManager, preview_request: ResultPreviewRequest
 ) -> list[ResultPreviewSection]:
     """Show the rows of a result to the person who has signed a request. The request is on disk before they leave.
 
@@ -84,7 +84,7 @@ async def preview_result(
     """
     core, now = service.core, service.core.clock.now()
     try:
-        record = decode_record(base64.b64decode(form.record, validate=True))
+        record = decode_record(base64.b64decode(preview_request.record, validate=True))
     except (ValueError, DecodeError) as exc:
         raise RequestRefusedError("record_unreadable", f"Invalid record: {exc}", 422) from exc
     parts = await service.call(
@@ -115,49 +115,52 @@ async def _build_table_preview(
             "agents_off",
             "This node is not configured with the location of your tables.",
             409,
-            f"To enable previews, {SETUP}.",
+            f"To enable previews, {SETUP_HINT}.",
         )
     job = await service.call(
         lambda: _build_preview_job(
             _authorize_preview(core, record, now), runners.home, record.header.authority
         )
     )
-    done = await runners.run_job(LOOKED, job)
-    if done.code:
+    job_result = await runners.run_job(PREVIEW_CLAIM, job)
+    if job_result.code:
         hint = (
             "Set `data` under [results] in node.toml to the store's directory, and make sure that the node"
             " can read it."
         )
         raise RequestRefusedError(
-            done.code, done.message, 409, hint if done.code == "data_unreadable" else done.private
+            job_result.code,
+            job_result.message,
+            409,
+            hint if job_result.code == "data_unreadable" else job_result.private,
         )
-    return done.parts
+    return job_result.parts
 
 
 def _build_site_response_preview(
     core: CoalitionCore, home: NodeDirectory, record: SignedRecord, now: int
 ) -> list[ResultPreviewSection]:
     """All figures of an answer to a pooled query; empty for another result. The node has the file itself."""
-    cleared = _authorize_preview(core, record, now)
-    if not is_site_response_asset(cleared.request.versions[0][1].body.asset):
+    grant = _authorize_preview(core, record, now)
+    if not is_site_response_asset(grant.request.versions[0][1].body.asset):
         return []
-    (person,) = core.holdings.get_all([record.header.authority], Credential)
-    figures = read_aggregate_table(cleared, home, ShareRelease(NO_SALT, to=person.body.subject, role="look"))
-    rows: list[list[str | None]] = [[cell.text for cell in row] for row in figures.rows]
-    notes = ["This is everything that would be sent to the requester.", *figures.notes]
+    (person,) = core.record_set.get_all([record.header.authority], Credential)
+    aggregates = read_aggregate_table(grant, home, ShareRelease(NO_SALT, to=person.body.subject, role="look"))
+    rows: list[list[str | None]] = [[cell.text for cell in row] for row in aggregates.rows]
+    notes = ["This is everything that would be sent to the requester.", *aggregates.notes]
     # The bins of a Table 1 are rows, and would make each group's column wider than a screen.
-    bins = [[cell.text for cell in row] for row in figures.rows if figures.is_bins_row(row)]
+    bins = [[cell.text for cell in row] for row in aggregates.rows if aggregates.is_bins_row(row)]
     rows = [row for row in rows if row not in bins]
     parts = [
         ResultPreviewSection(
-            "rows", "Site response", notes, list(figures.headings), rows, {"rows": len(rows)}
+            "rows", "Site response", notes, list(aggregates.headings), rows, {"rows": len(rows)}
         )
     ]
     if bins:
         counts: list[list[str | None]] = [
             [row[0], group, text]
             for row in bins
-            for group, text in zip(figures.headings[1:-1:2], row[1:-1:2], strict=True)
+            for group, text in zip(aggregates.headings[1:-1:2], row[1:-1:2], strict=True)
         ]
         headings, note = ["figure", "group", "counts"], "These rounded counts would also be sent."
         parts.append(
@@ -169,43 +172,45 @@ def _build_site_response_preview(
 
 
 def read_aggregate_table(
-    cleared: AccessGrant[Literal["look", "check"]], home: NodeDirectory, giving: ShareRelease
+    grant: AccessGrant[Literal["look", "check"]], home: NodeDirectory, key_release: ShareRelease
 ) -> DisplayTable:
     """The figures of an own answer, or own pooled figures. The key of a sealed file is on record as `giving`.
 
     Raises:
         Refused: `data_unreadable`.
     """
-    for core, version in list_records_across_coalitions(*cleared.request.versions[0]):
-        kept, question = (
+    for core, version in list_records_across_coalitions(*grant.request.versions[0]):
+        stored_aggregates, question = (
             pool_files.load_statistics(home, version.id),
-            find_originating_query(core.holdings, version),
+            find_originating_query(core.record_set, version),
         )
-        terms = find_terms_by_digest(core.holdings, question.body.terms) if question is not None else None
-        if kept is None or terms is None:
+        terms = find_terms_by_digest(core.record_set, question.body.terms) if question is not None else None
+        if stored_aggregates is None or terms is None:
             continue
-        if (file := kept.file).digest != version.body.content.digest:
+        if (file := stored_aggregates.file).digest != version.body.content.digest:
             continue
         try:
             if file.is_sealed:
                 file = decrypt_aggregates_file(
                     file,
-                    release_keys(cleared, home, giving, same_bytes=False).get(
+                    release_keys(grant, home, key_release, same_bytes=False).get(
                         parse_sealed_header(file.content)
                     ),
                 )
             if is_site_response_asset(version.body.asset):
-                answers = [version]
+                site_responses = [version]
                 pooled = pool_responses(terms, {version.member: decode_site_response(file.content)})
             else:
-                answers = list(core.holdings.get_all(version.body.inputs, MaterializationRecord))
+                site_responses = list(core.record_set.get_all(version.body.inputs, MaterializationRecord))
                 pooled = msgspec.json.decode(file.content, type=PooledResult)
-            figures = build_display_table(terms, pooled)
+            aggregates = build_display_table(terms, pooled)
         except (DecodeError, msgspec.DecodeError) as exc:
             raise RequestRefusedError("data_unreadable", "The file for this version is corrupted.") from exc
-        offers = filter(None, (find_originating_offer(core.holdings, answer) for answer in answers))
+        offers = filter(
+            None, (find_originating_offer(core.record_set, site_response) for site_response in site_responses)
+        )
         cuts = {offer.member: offer.body.cut or 0 for offer in offers}
-        return replace(figures, notes=(*iter_data_cut_notes(cuts), *figures.notes))
+        return replace(aggregates, notes=(*iter_data_cut_notes(cuts), *aggregates.notes))
     raise RequestRefusedError("data_unreadable", "This node has no stored aggregates for this version.")
 
 
@@ -213,33 +218,33 @@ def _authorize_preview(core: CoalitionCore, record: SignedRecord, now: int) -> A
     """Clear the version that a request names. An approver must have signed it just now, for this content, once."""
     header = record.header
     try:
-        signed = verify_record(record, core.holdings.directory)
+        signed = verify_record(record, core.record_set.directory)
     except (VerificationError, DecodeError) as exc:
         raise RequestRefusedError("look_refused", f"Cannot verify the preview request: {exc}", 409) from exc
-    credential = core.holdings.get(header.authority, Credential)
+    credential = core.record_set.get(header.authority, Credential)
     observes_one = header.outcome == "observed" and len(header.subject) == 1
-    if not has_body_type(signed, Observation) or signed.body.claim != LOOKED or not observes_one:
+    if not has_body_type(signed, Observation) or signed.body.claim != PREVIEW_CLAIM or not observes_one:
         raise RequestRefusedError(
             "look_refused", "The record is not a request to preview a single version.", 409
         )
     version = get_version_record(core, header.subject[0])
-    may_look = credential is not None and list_viewer_authority_classes(core, version, credential)
-    request, is_fresh = build_view_request(core, version), abs(now - header.at) <= FRESH_S
+    may_view = credential is not None and list_viewer_authority_classes(core, version, credential)
+    request, is_fresh = build_view_request(core, version), abs(now - header.at) <= REQUEST_AGE_S_MAX
     count = len(
-        core.store.find_by_subject(version.id, "observation", member=version.member, limit=STATEMENTS_MAX)
+        core.store.find_by_subject(version.id, "observation", member=version.member, limit=OBSERVATIONS_MAX)
     )
     is_same_content = signed.body.shown == version.body.content.digest
     problems = {
-        f"Only a person at {version.member} who can approve this result can view its rows.": not may_look,
+        f"Only a person at {version.member} who can approve this result can view its rows.": not may_view,
         "The content hash in the request does not match the version.": not is_same_content,
-        f"The request's timestamp differs from the node's clock by more than {FRESH_S} s.": not is_fresh,
+        f"The request's timestamp differs from the node's clock by more than {REQUEST_AGE_S_MAX} s.": not is_fresh,
         "This request was already used. Sign a new one.": bool(core.store.find_existing_ids([record.id])),
         (
             f"This version already has {count} recorded previews, approvals, and declines, which is the"
             " limit. Materialize it again."
-        ): count >= STATEMENTS_MAX,
+        ): count >= OBSERVATIONS_MAX,
     }
-    if problem := next((words for words, holds in problems.items() if holds), ""):
+    if problem := next((message for message, applies in problems.items() if applies), ""):
         raise RequestRefusedError("look_refused", problem, 409)
     try:
         return authorize_access(request)
@@ -252,21 +257,21 @@ def _authorize_preview(core: CoalitionCore, record: SignedRecord, now: int) -> A
 
 
 def _build_preview_job(
-    cleared: AccessGrant[Literal["look"]], home: NodeDirectory, credential: bytes | None
+    grant: AccessGrant[Literal["look"]], home: NodeDirectory, credential: bytes | None
 ) -> ResultPreviewJob:
-    ((core, version),) = cleared.request.versions
+    ((core, version),) = grant.request.versions
     governance, body, state = require_governance(core), version.body, version.header.governance
     results, stored = list_version_copy_statuses(core, version), _describe_stored_version(body, home)
     earlier = chain(
         (result.last_approved for result in results if result.last_approved is not None),
         (
             old
-            for old in iter_previous_versions(core.holdings, version)
+            for old in iter_previous_versions(core.record_set, version)
             for result in results
-            if find_copy_record_id(core.holdings, old, result.to)
+            if find_copy_record_id(core.record_set, old, result.recipient)
         ),
     )
-    before = next((old for old in earlier if old.body.generation < body.generation), None)
+    previous_version = next((old for old in earlier if old.body.generation < body.generation), None)
     classes: dict[str, list[str]] = {}
     if state:
         for column, name in summarize_data(governance, body.asset, state, body.content.columns).columns:
@@ -276,29 +281,35 @@ def _build_preview_job(
     ]
     rows_by = (rule.rows_by for rule in governance.list_asset_rules(body.asset))
     grouped_by = _match_column_names(stored, *rows_by, *(term.get("column") for term in terms))[:1]
-    several = (
+    multi_column_groups = (
         _match_column_names(stored, *resolve_obligation_columns(term)) for term in terms if "columns" in term
     )
-    grouped_by = max(several, key=len, default=list[str]()) or grouped_by
-    indexed = subject_indexes.read_index_column(home, body.subjects) if body.subjects else ""
-    persons = _match_column_names(stored, *(term.get("distinct") for term in terms), indexed)
+    grouped_by = max(multi_column_groups, key=len, default=list[str]()) or grouped_by
+    indexed_column = subject_indexes.read_index_column(home, body.subjects) if body.subjects else ""
+    person_columns = _match_column_names(stored, *(term.get("distinct") for term in terms), indexed_column)
     grouped_by = grouped_by or [
         name for name in stored.columns if "quasi_identifier" in classes.get(name, ())
     ]
-    (person,) = core.holdings.get_all([credential], Credential)
-    giving = ShareRelease(NO_SALT, to=person.body.subject, role="look")
-    keys = release_keys(cleared, home, giving, same_bytes=True) if is_sealed(core, version) else {}
+    (person,) = core.record_set.get_all([credential], Credential)
+    key_release = ShareRelease(NO_SALT, to=person.body.subject, role="look")
+    keys = release_keys(grant, home, key_release, same_bytes=True) if is_sealed(core, version) else {}
     old, person_column = (
-        _describe_stored_version(before.body, home) if before is not None else None,
-        next(iter(persons), ""),
+        _describe_stored_version(previous_version.body, home) if previous_version is not None else None,
+        next(iter(person_columns), ""),
     )
-    if before is not None:
+    if previous_version is not None:
         try:
-            compared = authorize_access(AccessRequest("check", core, [(core, before)]))
-            keys |= release_keys(compared, home, giving, same_bytes=True) if is_sealed(core, before) else {}
+            comparison_grant = authorize_access(AccessRequest("check", core, [(core, previous_version)]))
+            keys |= (
+                release_keys(comparison_grant, home, key_release, same_bytes=True)
+                if is_sealed(core, previous_version)
+                else {}
+            )
         except AccessDeniedError:
             # Only its record is compared, and not its rows.
-            old = msgspec.structs.replace(_describe_stored_version(before.body, home), media_type="")
+            old = msgspec.structs.replace(
+                _describe_stored_version(previous_version.body, home), media_type=""
+            )
     return ResultPreviewJob(
         body.asset, body.partition, stored, old, classes, grouped_by, person_column, list(keys.items())
     )
@@ -306,8 +317,8 @@ def _build_preview_job(
 
 def _match_column_names(version: VersionContent, *names: object) -> list[str]:
     """Those of some columns that a version has, as it spells them."""
-    wanted = (str(name).casefold() for name in names if name)
-    return [column for name in wanted for column in version.columns if column.casefold() == name]
+    folded_names = (str(name).casefold() for name in names if name)
+    return [column for name in folded_names for column in version.columns if column.casefold() == name]
 
 
 def _describe_stored_version(version: MaterializationRecord, home: NodeDirectory) -> VersionContent:

@@ -18,7 +18,7 @@ import trio
 from comity.node.agents.call_queue import AgentCallQueue
 from comity.node.client.connections import HOME_VARIABLE, WORKER_VARIABLES
 from comity.node.client.problems import RequestRefusedError
-from comity.node.client.result_preview_schemas import LOOKED
+from comity.node.client.result_preview_schemas import PREVIEW_CLAIM
 from comity.node.client.runner_pipe import (
     Job,
     JobProcess,
@@ -33,15 +33,15 @@ from comity.protocol.errors import ConfigError
 
 RUNNERS_MAX: Final = 8
 """Agents that work at one time. Each takes some 200 MB, and a query the memory of the settings."""
-JOB_S: Final = 3_600.0
+JOB_TIMEOUT_S: Final = 3_600.0
 """The time for one job beside its query. The extract of a large table takes minutes."""
-STOP_S: Final = 2.0
+CANCEL_TIMEOUT_S: Final = 2.0
 """The time in which a runner has to give up a cancelled job. Otherwise it is ended, and its extracts are lost."""
-WALLS: Final = ("limits", "landlock", "seccomp")
-PROGRAM: Final = "comity.steps.agent_queries.runner"
-POOL: Final = "pool"
+SANDBOX_MECHANISMS: Final = ("limits", "landlock", "seccomp")
+QUERY_RUNNER_MODULE: Final = "comity.steps.agent_queries.runner"
+POOL_RUNNER_NAME: Final = "pool"
 """The name of the runner that answers the questions of pooled queries."""
-POOL_PROGRAM: Final = "comity.steps.pooling.runner"
+POOL_RUNNER_MODULE: Final = "comity.steps.pooling.runner"
 
 log = structlog.get_logger("comity.node.agents")
 
@@ -50,16 +50,16 @@ def _delete_extract_folders(extracts: Path, name: str = "") -> None:
     """Delete the extracts of one runner, or of all if `name` is empty, on disk and in memory."""
     shutil.rmtree(extracts / name, ignore_errors=True)
     with suppress(ConfigError, OSError):
-        shutil.rmtree(get_sealed_extracts_folder(extracts, make=False) / name, ignore_errors=True)
-        get_sealed_extracts_folder(extracts, make=False).rmdir()
+        shutil.rmtree(get_sealed_extracts_folder(extracts, create=False) / name, ignore_errors=True)
+        get_sealed_extracts_folder(extracts, create=False).rmdir()
 
 
 @dataclass(slots=True)
 class _Runner:
     program: JobProcess
     settings: RunnerSettings
-    turn: trio.Lock = field(default_factory=trio.Lock)
-    walls: list[str] = field(default_factory=list[str])
+    lock: trio.Lock = field(default_factory=trio.Lock)
+    sandbox_mechanisms: list[str] = field(default_factory=list[str])
     is_stale: bool = False
 
     def close(self) -> None:
@@ -77,19 +77,19 @@ class _Runner:
                 trio.from_thread.check_cancelled()
             except trio.Cancelled:
                 if stops_at is None:
-                    stops_at = time.monotonic() + STOP_S
+                    stops_at = time.monotonic() + CANCEL_TIMEOUT_S
                     self.settings.cancel_marker_path.touch()
             return stops_at is not None and time.monotonic() >= stops_at
 
         try:
-            done = self.program.run_job(job, JOB_S + self.settings.seconds, should_stop_waiting)
-            if done.worn:
+            result = self.program.run_job(job, JOB_TIMEOUT_S + self.settings.seconds, should_stop_waiting)
+            if result.worn:
                 self.close()
-                done = self.program.run_job(job, JOB_S + self.settings.seconds, should_stop_waiting)
+                result = self.program.run_job(job, JOB_TIMEOUT_S + self.settings.seconds, should_stop_waiting)
         finally:
             if stops_at is not None:
                 self.settings.cancel_marker_path.unlink(missing_ok=True)
-        return done
+        return result
 
 
 class RunnerManager:
@@ -103,7 +103,7 @@ class RunnerManager:
         self._home, self._config = home.path.absolute(), config
         self._folder = home.extracts.absolute()
         self._runners: dict[str, _Runner] = {}
-        self.calls, self.home = AgentCallQueue(), home
+        self.call_queue, self.home = AgentCallQueue(), home
         self.has_data = bool(config.results_data or config.agents_data or config.agents_results)
 
     async def run(self) -> None:
@@ -114,7 +114,7 @@ class RunnerManager:
         finally:
             for runner in self._runners.values():
                 # A thread may still read its answer.
-                runner.program.kill() if runner.turn.locked() else runner.close()
+                runner.program.kill() if runner.lock.locked() else runner.close()
 
     async def run_job(self, credential: str, job: Job) -> JobResult:
         """Have the runner of a credential do a job, after those that it has. A made version is always returned.
@@ -124,9 +124,9 @@ class RunnerManager:
         """
         runner = self._runners.pop(credential, None) or self._create_runner(credential)
         self._runners[credential] = runner
-        async with runner.turn:
+        async with runner.lock:
             try:
-                done = await trio.to_thread.run_sync(runner.run_job, job)
+                result = await trio.to_thread.run_sync(runner.run_job, job)
             except JobProcessError as exc:
                 runner.close()
                 await trio.lowlevel.checkpoint_if_cancelled()
@@ -144,17 +144,19 @@ class RunnerManager:
                 if runner.is_stale:
                     runner.is_stale = False
                     runner.close()
-        if done.walls and done.walls != runner.walls:
-            runner.walls = done.walls
-            log.info("agent_runner_started", credential=credential, walls=" ".join(done.walls))
-            if sys.platform == "linux" and (missing := [wall for wall in WALLS if wall not in done.walls]):
+        if result.walls and result.walls != runner.sandbox_mechanisms:
+            runner.sandbox_mechanisms = result.walls
+            log.info("agent_runner_started", credential=credential, walls=" ".join(result.walls))
+            if sys.platform == "linux" and (
+                missing := [mechanism for mechanism in SANDBOX_MECHANISMS if mechanism not in result.walls]
+            ):
                 log.warning("agent_walls_missing", credential=credential, walls=" ".join(missing))
-        if not done.version:
+        if not result.version:
             await trio.lowlevel.checkpoint_if_cancelled()
-        return done
+        return result
 
     def is_busy(self, credential: str) -> bool:
-        return credential in self._runners and self._runners[credential].turn.locked()
+        return credential in self._runners and self._runners[credential].lock.locked()
 
     def stop_idle_runner(self, credential: str) -> None:
         """End the runner of a credential and delete its extracts, unless it is at work."""
@@ -168,22 +170,26 @@ class RunnerManager:
             self.stop_idle_runner(credential)
 
     def _create_runner(self, credential: str) -> _Runner:
-        config, is_look, is_pool = self._config, credential == LOOKED, credential == POOL
-        places = (*(config.results_data if is_look or is_pool else ()), *config.agents_data)
-        if not (places or config.agents_results or is_pool or is_look):
+        config, is_preview, is_pool = (
+            self._config,
+            credential == PREVIEW_CLAIM,
+            credential == POOL_RUNNER_NAME,
+        )
+        locations = (*(config.results_data if is_preview or is_pool else ()), *config.agents_data)
+        if not (locations or config.agents_results or is_pool or is_preview):
             hint = "The operator must set `data` under [agents] in node.toml and restart the node."
             raise RequestRefusedError("agents_off", "This node is not configured to run queries.", 409, hint)
         if len(self._runners) >= RUNNERS_MAX:
-            idle = next((name for name, runner in self._runners.items() if not runner.turn.locked()), None)
+            idle = next((name for name, runner in self._runners.items() if not runner.lock.locked()), None)
             if idle is None:
                 raise RequestRefusedError(
                     "busy", f"All {RUNNERS_MAX} query runners are busy.", 503, "Try again in a minute."
                 )
             self.stop_idle_runner(idle)
         folder = self._folder / credential[:16]
-        data = [self._resolve_path(place) for place in dict.fromkeys(places)]
+        data = [self._resolve_path(location) for location in dict.fromkeys(locations)]
         python, limits = config.agents_python, (config.agents_seconds, config.agents_memory_mb)
-        if is_look:
+        if is_preview:
             python = config.results_python or python
             limits = config.results_seconds or limits[0], config.results_memory_mb or limits[1]
         settings = RunnerSettings(
@@ -195,7 +201,7 @@ class RunnerManager:
         if is_pool:
             # Further threads would spin on the cores that the node votes with.
             environment.setdefault("OPENBLAS_NUM_THREADS", "1")
-        program = POOL_PROGRAM if is_pool else PROGRAM
+        program = POOL_RUNNER_MODULE if is_pool else QUERY_RUNNER_MODULE
         command = [python, "-P", "-m", program, msgspec.json.encode(settings).decode()]
         return _Runner(JobProcess(command, environment | {HOME_VARIABLE: str(self._home)}), settings)
 

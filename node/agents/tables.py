@@ -92,10 +92,10 @@ class QueryTable:
         return [version.id.hex() for _, version in self.list_records()]
 
     def list_columns(self) -> list[str]:
-        spelled = dict.fromkeys(
+        recorded_columns = dict.fromkeys(
             name for _, record in self.list_records() for name in record.body.content.columns
         )
-        return list(map(unescape_column_name, spelled))
+        return list(map(unescape_column_name, recorded_columns))
 
     def get_column_classes(self, columns: Sequence[str]) -> dict[str, list[str]]:
         core, version = self.get_latest_record()
@@ -112,13 +112,15 @@ class QueryTable:
         is_own = self.get_latest_record()[1].member == self.get_latest_record()[0].identity.member
         by_version: list[tuple[Obligation, ...]] = []
         for core, version in self.list_records():
-            permitted = find_permitted_partition(version.body, core.holdings.get)
+            permitted = find_permitted_partition(version.body, core.record_set.get)
             obligations = permitted.claim.obligations if permitted is not None else ()
             if obligations not in by_version:
                 by_version.append(obligations)
-        met = [term for term in merge_reasons(*by_version) if all(term in claimed for claimed in by_version)]
+        common_obligations = [
+            term for term in merge_reasons(*by_version) if all(term in claimed for claimed in by_version)
+        ]
         path = AssetName.from_id(self.asset).path
-        terms = list(map(convert_obligation_for_step, met))
+        terms = list(map(convert_obligation_for_step, common_obligations))
         groups = [term for term in terms if term.code == "min_group_rows" and "columns" in term.parameters]
         others = [term for term in terms if term not in groups]
         return ExtractTableSpec(
@@ -128,16 +130,18 @@ class QueryTable:
     def build_type_lookup(self, permitted: PermittedOutput, realm: str) -> TableToDescribe | None:
         """The table as the runner needs it to find types. Replaced columns are left out: their types change."""
         version = self.get_latest_record()[1]
-        replacing = [term.parameters for term in permitted.obligations if term.code in REPLACEMENTS]
+        replacement_options = [term.parameters for term in permitted.obligations if term.code in REPLACEMENTS]
         if version.body.content.size > DESCRIBED_BYTES_MAX:
             return None
-        if any("class" in options for options in replacing):
+        if any("class" in options for options in replacement_options):
             return None
-        replaced = {name.casefold() for options in replacing for name in resolve_obligation_columns(options)}
-        kept = [name for name in permitted.columns if name.casefold() not in replaced]
+        replaced = {
+            name.casefold() for options in replacement_options for name in resolve_obligation_columns(options)
+        }
+        unchanged_columns = [name for name in permitted.columns if name.casefold() not in replaced]
         newest = QueryTable(self.asset, {version.body.partition: self.versions[version.body.partition]})
         return TableToDescribe(
-            newest.to_runner_table(), version.id.hex(), realm, replace(permitted, columns=kept)
+            newest.to_runner_table(), version.id.hex(), realm, replace(permitted, columns=unchanged_columns)
         )
 
 
@@ -147,8 +151,8 @@ def list_agent_partitions(agent: Agent, asset: str) -> list[str]:
 
 
 def _list_partitions(core: CoalitionCore, asset: str, realm: str) -> list[str]:
-    heads = (list_effective_heads(holder, asset, realm=realm) for holder in core.coalitions)
-    return sorted({head.partition for of_core in heads for head in of_core})
+    heads = (list_effective_heads(coalition_core, asset, realm=realm) for coalition_core in core.coalitions)
+    return sorted({head.partition for core_heads in heads for head in core_heads})
 
 
 def find_agent_table(agent: Agent, asset: str) -> QueryTable | None:
@@ -163,8 +167,8 @@ def find_latest_table(core: CoalitionCore, asset: str, realm: str) -> QueryTable
     }
     if "" in versions and len(versions) > 1:
         # The asset has got partitions, or lost them. The newest version says which.
-        is_whole = not QueryTable(asset, versions).get_latest_record()[1].body.partition
-        versions = {key: version for key, version in versions.items() if is_whole == (not key)}
+        is_unpartitioned = not QueryTable(asset, versions).get_latest_record()[1].body.partition
+        versions = {key: version for key, version in versions.items() if is_unpartitioned == (not key)}
     return QueryTable(asset, versions) if versions else None
 
 
@@ -221,7 +225,7 @@ def require_extractable_table(core: CoalitionCore, table: QueryTable) -> None:
         (
             "its coalition uses an older protocol edition that does not support query extracts. Upgrade it"
             " with `comity coalition upgrade`"
-        ): any(core.holdings.edition < Edition.THIRD for core in table.get_coalition_cores()),
+        ): any(core.record_set.edition < Edition.THIRD for core in table.get_coalition_cores()),
         "it has no content hash, so its content cannot be verified": any(
             c.bound_by == "nothing" for c in contents
         ),
@@ -229,7 +233,7 @@ def require_extractable_table(core: CoalitionCore, table: QueryTable) -> None:
             content.columns for content in contents
         ),
     }
-    if problem := next((words for words, holds in problems.items() if holds), ""):
+    if problem := next((message for message, applies in problems.items() if applies), ""):
         raise RequestRefusedError("table_unusable", f"{name} cannot be queried because {problem}.")
 
 
@@ -238,7 +242,7 @@ def list_readable_assets(agent: Agent) -> list[str]:
     names = {
         name.rpartition("\0")[2]
         for core in agent.core.coalitions
-        for domain in core.holdings.domains
+        for domain in core.record_set.domains
         for realm in {PRODUCTION, agent.realm}
         for name in iter_domain_assets(core.store, build_head_name(domain, realm), core.coalition)
     }
@@ -247,14 +251,22 @@ def list_readable_assets(agent: Agent) -> list[str]:
 
 def resolve_sql_table_names(agent: Agent, names: Sequence[list[str]]) -> Iterator[tuple[list[str], str]]:
     """Each name in SQL with its asset: `raw.orders` and `"raw/orders"` are both the asset raw/orders."""
-    folded = cache(lambda: {name.lower(): name for name in list_readable_assets(agent)})
+    assets_by_lowercase = cache(lambda: {name.lower(): name for name in list_readable_assets(agent)})
     for parts in names:
         default = 0
         while default < len(parts) - 1 and parts[default].lower() in ("memory", "main"):
             default += 1
-        whole, short = (resolve_asset_id(agent.core, "/".join(path)) for path in (parts, parts[default:]))
-        is_there = agent.can_read(whole) and bool(list_agent_partitions(agent, whole))
-        yield parts, whole if is_there else folded().get(whole.lower()) or folded().get(short.lower(), short)
+        full_id, short_id = (
+            resolve_asset_id(agent.core, "/".join(path)) for path in (parts, parts[default:])
+        )
+        exists = agent.can_read(full_id) and bool(list_agent_partitions(agent, full_id))
+        yield (
+            parts,
+            full_id
+            if exists
+            else assets_by_lowercase().get(full_id.lower())
+            or assets_by_lowercase().get(short_id.lower(), short_id),
+        )
 
 
 def format_sql_table_name(core: CoalitionCore, asset: str) -> str:
@@ -345,8 +357,8 @@ def resolve_writable_asset(agent: Agent, name: str) -> str:
         )
     if (table := find_agent_table(agent, asset)) is None:
         return asset
-    for holder, version in table.list_records():
-        intent = holder.holdings.get(version.body.intent, Intent)
+    for coalition_core, version in table.list_records():
+        intent = coalition_core.record_set.get(version.body.intent, Intent)
         if intent is None or intent.body.run.orchestrator != ORCHESTRATOR:
             raise RequestRefusedError(
                 "asset_wrong", f"{name} is materialized by another program.", 409, "Choose a different name."

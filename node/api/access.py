@@ -36,7 +36,7 @@ BODY_TIMEOUT_S: Final = 30.0
 """The timeout for the whole body of a request."""
 
 _SCHEME: Final = b"Bearer "
-_TOKEN_WRONG: Final = ErrorResponse(
+_INVALID_TOKEN_PROBLEM: Final = ErrorResponse(
     "token_wrong",
     "The token is missing or invalid.",
     "Send the header `Authorization: Bearer TOKEN` with a token from the node directory.",
@@ -73,10 +73,10 @@ class AccessControlMiddleware:
         body_s: float = BODY_TIMEOUT_S,
     ) -> None:
         self._app = app
-        self._count = count
+        self._count_request = count
         self._tokens = dict(tokens)
-        self._body_s = body_s
-        self._open = 0
+        self._body_timeout_s = body_s
+        self._active_requests = 0
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
@@ -85,30 +85,30 @@ class AccessControlMiddleware:
         if scope["type"] != "http":
             await self._reject_websocket(scope, send)
             return
-        began = time.monotonic()
-        answered = 0
+        started_at = time.monotonic()
+        response_status = 0
 
         async def capture_status_and_send(message: Message) -> None:
-            nonlocal answered
+            nonlocal response_status
             if message["type"] == "http.response.start":
-                answered = message["status"]
+                response_status = message["status"]
             await send(message)
 
         caller = self.authenticate_token(_extract_bearer_token(scope))
-        known = caller if isinstance(caller, Caller) else Caller("")
+        logged_caller = caller if isinstance(caller, Caller) else Caller("")
         try:
             await self._check_limits_and_dispatch(caller, scope, receive, capture_status_and_send)
         finally:
-            self._count(known.name, answered)
+            self._count_request(logged_caller.name, response_status)
             # The path has ids and asset names. Bodies and tokens are never logged.
             log.info(
                 "request",
                 method=scope["method"],
                 path=scope["path"],
-                role=known.role,
-                status=answered,
-                ms=round((time.monotonic() - began) * 1_000),
-                worker="" if known.worker is None else known.worker.name,
+                role=logged_caller.role,
+                status=response_status,
+                ms=round((time.monotonic() - started_at) * 1_000),
+                worker="" if logged_caller.worker is None else logged_caller.worker.name,
             )
 
     async def _reject_websocket(self, scope: Scope, send: Send) -> None:
@@ -118,7 +118,7 @@ class AccessControlMiddleware:
             status, problem = 401, caller
         else:
             status, problem = 404, ErrorResponse("not_found", "This API does not support WebSockets.")
-        self._count(caller.name if isinstance(caller, Caller) else "", status)
+        self._count_request(caller.name if isinstance(caller, Caller) else "", status)
         await send_problem_response(send, status, problem, "websocket.http.response")
 
     async def _check_limits_and_dispatch(
@@ -127,28 +127,28 @@ class AccessControlMiddleware:
         if isinstance(caller, ErrorResponse):
             await send_problem_response(send, 401, caller)
             return
-        if self._open >= REQUESTS_MAX:
+        if self._active_requests >= REQUESTS_MAX:
             message = f"The node is already handling {REQUESTS_MAX} requests. Try again shortly."
             await send_problem_response(send, 503, ErrorResponse("busy", message))
             return
-        self._open += 1
+        self._active_requests += 1
         try:
-            body = await read_body(receive, BODY_BYTES_MAX, self._body_s, DRAINED_BYTES_MAX)
+            body = await read_body(receive, BODY_BYTES_MAX, self._body_timeout_s, DRAINED_BYTES_MAX)
             if body is None:
                 limits = (
                     f"The request body must be at most {BODY_BYTES_MAX} bytes and must arrive within"
-                    f" {self._body_s:g} s."
+                    f" {self._body_timeout_s:g} s."
                 )
                 await send_problem_response(send, 413, ErrorResponse("body_too_large", limits))
                 return
             scope.setdefault("state", {}).update(role=caller.role, worker=caller.worker)
             await self._app(scope, BodyReplayReceiver(body, receive), send)
         finally:
-            self._open -= 1
+            self._active_requests -= 1
 
     def authenticate_token(self, bearer: bytes) -> Caller | ErrorResponse:
         """The caller with a token, or the reason why there is none. Every token is compared in constant time."""
-        caller: Caller | ErrorResponse = _TOKEN_WRONG
+        caller: Caller | ErrorResponse = _INVALID_TOKEN_PROBLEM
         for role, token in self._tokens.items():
             if hmac.compare_digest(bearer, token):
                 caller = Caller(role)
@@ -177,34 +177,34 @@ class BodyReplayReceiver:
         return await self._receive()
 
 
-async def read_body(receive: Receive, bytes_max: int, within_s: float, drained_max: int = 0) -> bytes | None:
+async def read_body(receive: Receive, bytes_max: int, timeout_s: float, drained_max: int = 0) -> bytes | None:
     """The whole body of a request. None if it is too long or too slow, or if the client has gone.
 
     A body that is too long is read up to `drained_max` bytes, and discarded.
     """
-    parts: list[bytes] = []
+    chunks: list[bytes] = []
     size = 0
-    with trio.move_on_after(within_s):
+    with trio.move_on_after(timeout_s):
         while True:
             message = await receive()
             if message["type"] != "http.request":
                 return None
-            part: bytes = message.get("body", b"")
-            size += len(part)
+            chunk: bytes = message.get("body", b"")
+            size += len(chunk)
             if size > max(bytes_max, drained_max):
                 return None
             if size <= bytes_max:
-                parts.append(part)
+                chunks.append(chunk)
             if not message.get("more_body", False):
-                return b"".join(parts) if size <= bytes_max else None
+                return b"".join(chunks) if size <= bytes_max else None
     return None
 
 
 async def send_problem_response(
-    send: Send, status: int, problem: ErrorResponse, how: str = "http.response"
+    send: Send, status: int, problem: ErrorResponse, message_type: str = "http.response"
 ) -> None:
     """Answer a request with a problem, without the application."""
     body = msgspec.json.encode(problem)
     headers = [(b"content-type", b"application/json"), (b"content-length", str(len(body)).encode())]
-    await send({"type": f"{how}.start", "status": status, "headers": headers})
-    await send({"type": f"{how}.body", "body": body})
+    await send({"type": f"{message_type}.start", "status": status, "headers": headers})
+    await send({"type": f"{message_type}.body", "body": body})

@@ -45,7 +45,7 @@ async def list_agent_credentials(at: NodeContextParam, key: RecordId) -> Respons
 @routes.post("/agent-calls", QueryToolResponse | AssetsToolResponse | WhyToolResponse | LineageToolResponse)
 async def call_agent_tool(at: NodeContextParam, form: ToolCallRequest, request: Request) -> Response:
     """Call a tool on behalf of an agent."""
-    answer: object = RequestRefusedError("cancelled", "The caller closed the connection.")
+    result: object = RequestRefusedError("cancelled", "The caller closed the connection.")
 
     async def cancel_on_disconnect() -> None:
         while (await request.receive())["type"] != "http.disconnect":
@@ -55,13 +55,13 @@ async def call_agent_tool(at: NodeContextParam, form: ToolCallRequest, request: 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(cancel_on_disconnect)
         try:
-            answer = await call_tool(at, form)
+            result = await call_tool(at, form)
         except Exception as exc:  # noqa: BLE001  # the nursery would wrap it in a group, which no handler knows
-            answer = exc
+            result = exc
         nursery.cancel_scope.cancel()
-    if isinstance(answer, Exception):
-        raise answer
-    return build_json_response(answer)
+    if isinstance(result, Exception):
+        raise result
+    return build_json_response(result)
 
 
 @reader_routes.get("/agents", list[AgentSummary])
@@ -76,7 +76,7 @@ async def get_agent(
     name: str,
     before: str = "",
     since: Unsigned = 0,
-    limit: Annotated[int, msgspec.Meta(ge=1, le=LIMIT_MAX)] = agent_views.CALLS_USUAL,
+    limit: Annotated[int, msgspec.Meta(ge=1, le=LIMIT_MAX)] = agent_views.DEFAULT_CALLS_LIMIT,
 ) -> Response:
     """Get an agent and its requests."""
     return await at.call_and_respond(agent_views.get_agent_details, at.core, name, before, since, limit)

@@ -16,7 +16,7 @@ from comity.node.agents import tables as catalogue
 from comity.node.agents import tool_responses
 from comity.node.agents.delegations import authenticate_agent_call, verify_agent_tickets
 from comity.node.agents.permits import (
-    OF_STATEMENT,
+    STATEMENT_ERROR_CODES,
     PermittedCall,
     StaleDecisionError,
     authorize_extract_access,
@@ -51,7 +51,7 @@ from comity.node.client.step_schemas import (
 )
 from comity.node.derived_state.agents import get_agent_requests, split_read_write_patterns
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
-from comity.node.derived_state.step_responses import PERMITTED
+from comity.node.derived_state.step_responses import PERMITTED_OUTCOMES
 from comity.node.intents.deciding.explanations import explain_step
 from comity.node.intents.deciding.joint_decision import deduplicate_by_json
 from comity.node.messages.validation_errors import describe_validation_error
@@ -61,15 +61,15 @@ from comity.protocol.decision_inputs.extracts import build_extract_id
 from comity.protocol.limits import INPUTS_MAX
 from comity.protocol.serialization.identifiers import get_member_id
 
-SLOTS_ASKED_MAX: Final = 16
+EXPLAIN_PARTITIONS_MAX: Final = 16
 """`explain` asks partners for newer versions of at most so many partitions. A query asks for all."""
 TYPE_BYTES: Final = 10
 """The usual length of the type of a column."""
-TRIES_MAX: Final = 3
+ATTEMPTS_MAX: Final = 3
 """How often one call begins, if a list or a decision changes while it is at work."""
 ARGUMENTS_BYTES_MAX: Final = 524_288
 """Wrong arguments are kept up to this size, which holds the longest statement."""
-_DECLINED: Final = (
+_DECLINED_HINT: Final = (
     "An approver declined this request. Submit a different request, or wait for another approver."
 )
 
@@ -77,49 +77,57 @@ _DECLINED: Final = (
 class _JobError(RequestRefusedError):
     def __init__(self, done: JobResult, hint: str = "") -> None:
         super().__init__(done.code, done.message, hint=hint)
-        self.done = done
+        self.job_result = done
 
 
-async def call_tool(at: RequestContext, form: ToolCallRequest) -> ToolResponse:
+async def call_tool(at: RequestContext, tool_request: ToolCallRequest) -> ToolResponse:
     """Answer one call. If the agent is known, an error is an answer of the tool's own type.
 
     Raises:
-        Refused: as `agent_of`; `form_invalid` if there is no such tool.
+        Refused: as `authenticate_agent_call`; `form_invalid` if there is no such tool.
     """
-    if form.tool not in forms.TOOLS:
+    if tool_request.tool not in forms.TOOLS:
         raise RequestRefusedError(
-            "form_invalid", f"Unknown tool {form.tool!r:.40}. Available tools: {', '.join(forms.TOOLS)}.", 422
+            "form_invalid",
+            f"Unknown tool {tool_request.tool!r:.40}. Available tools: {', '.join(forms.TOOLS)}.",
+            422,
         )
 
     def start_tool_call() -> _ToolCall:
-        agent = authenticate_agent_call(at.core, form)
-        kept = form.arguments if len(msgspec.json.encode(form.arguments)) <= ARGUMENTS_BYTES_MAX else {}
+        agent = authenticate_agent_call(at.core, tool_request)
+        stored_arguments = (
+            tool_request.arguments
+            if len(msgspec.json.encode(tool_request.arguments)) <= ARGUMENTS_BYTES_MAX
+            else {}
+        )
         request = AgentRequest(
-            form.compute_run_id(),
+            tool_request.compute_run_id(),
             at.core.clock.now(),
             agent.subject,
             agent.first_credential.id.hex(),
-            form.tool,
-            kept,
+            tool_request.tool,
+            stored_arguments,
         )
         get_agent_requests(at.core).save(request)
-        defaults = partial(step_requests.get_step_defaults, at.core, at.surroundings.config)
-        calls, is_counted = at.surroundings.runners.calls, form.tool in ("query", "make")
-        return _ToolCall(at.service, calls, defaults, agent, request, is_counted, at=at, tickets=form.tickets)
+        defaults = partial(step_requests.get_step_defaults, at.core, at.dependencies.config)
+        calls, is_counted = at.dependencies.runners.call_queue, tool_request.tool in ("query", "make")
+        return _ToolCall(
+            at.service, calls, defaults, agent, request, is_counted, at=at, tickets=tool_request.tickets
+        )
 
-    async with at.surroundings.runners.calls.acquire_worker_thread("", is_counted=True):
+    async with at.dependencies.runners.call_queue.acquire_worker_thread("", is_counted=True):
         call = await at.service.call(start_tool_call)
     return await call.run_and_save_outcome(
-        lambda: getattr(call, form.tool)(_parse_arguments(form.tool, form.arguments))
+        lambda: getattr(call, tool_request.tool)(_parse_arguments(tool_request.tool, tool_request.arguments))
     )
 
 
 def _parse_arguments(tool: str, arguments: dict[str, Any]) -> Any:
-    wanted = forms.TOOLS[tool][0]
+    argument_type = forms.TOOLS[tool][0]
     try:
-        return msgspec.convert(arguments, wanted, strict=False)
+        return msgspec.convert(arguments, argument_type, strict=False)
     except msgspec.ValidationError as exc:
-        hint = f"{tool} accepts these arguments: {', '.join(wanted.__struct_fields__)}."
+        hint = f"{tool} accepts these arguments: {', '.join(argument_type.__struct_fields__)}."
         raise RequestRefusedError(
             "arguments_wrong", describe_validation_error(exc, arguments), 422, hint
         ) from exc
@@ -136,7 +144,7 @@ class _ToolCall(PermittedCall):
         try:
             await self._call_on_worker_thread(self.agent.require_active_credentials)
         except RequestRefusedError:
-            self.at.surroundings.runners.stop_idle_runner(self.request.credential)
+            self.at.dependencies.runners.stop_idle_runner(self.request.credential)
             raise
 
     async def run_and_save_outcome(self, tool: Callable[[], Any]) -> ToolResponse:
@@ -146,77 +154,89 @@ class _ToolCall(PermittedCall):
         try:
             await self._require_active_credential()
             try:
-                answer: ToolResponse = await tool()
+                response: ToolResponse = await tool()
             finally:
                 # Also an error may quote data. A version that was recorded in time stands.
                 if not request.version:
                     await self._require_active_credential()
         except RequestRefusedError as exc:
-            detail = Cell(exc.done.detail) if isinstance(exc, _JobError) and exc.done.detail else None
-            request.detail = exc.done.private or exc.message if isinstance(exc, _JobError) else exc.message
-            kind = forms.TOOLS[request.tool][1]
-            answer = kind(outcome="error", code=exc.code, message=exc.message, hint=exc.hint, detail=detail)
+            detail = (
+                Cell(exc.job_result.detail) if isinstance(exc, _JobError) and exc.job_result.detail else None
+            )
+            request.detail = (
+                exc.job_result.private or exc.message if isinstance(exc, _JobError) else exc.message
+            )
+            response_type = forms.TOOLS[request.tool][1]
+            response = response_type(
+                outcome="error", code=exc.code, message=exc.message, hint=exc.hint, detail=detail
+            )
         except trio.Cancelled:
             # A deferred request goes on waiting, for the next call of `wait`.
             if request.outcome != "defer":
                 await self._save_outcome(ToolResponse(outcome="error", code="cancelled"))
             raise
-        await self._save_outcome(answer)
-        return replace(answer, request=answer.request or request.id)
+        await self._save_outcome(response)
+        return replace(response, request=response.request or request.id)
 
-    async def _save_outcome(self, answer: ToolResponse) -> None:
+    async def _save_outcome(self, response: ToolResponse) -> None:
         request = self.request
-        request.outcome = answer.outcome
-        request.code = answer.code or (
-            answer.because[0].code if answer.because and answer.outcome == "refuse" else ""
+        request.outcome = response.outcome
+        request.code = response.code or (
+            response.because[0].code if response.because and response.outcome == "refuse" else ""
         )
-        request.rows = len(answer.rows) or answer.rows_made if isinstance(answer, QueryToolResponse) else 0
-        request.tickets = request.tickets if request.opens or answer.outcome == "defer" else ""
+        request.rows = (
+            len(response.rows) or response.rows_made if isinstance(response, QueryToolResponse) else 0
+        )
+        request.tickets = request.tickets if request.opens or response.outcome == "defer" else ""
         await self.at.service.call(get_agent_requests(self.at.core).save, request)
 
     async def _run_job(self, job: Job, hint: str = "") -> JobResult:
-        done = await self.at.surroundings.runners.run_job(self.request.credential, job)
-        if done.code:
-            raise _JobError(done, hint if done.code == "sql_wrong" else "")
-        return done
+        job_result = await self.at.dependencies.runners.run_job(self.request.credential, job)
+        if job_result.code:
+            raise _JobError(job_result, hint if job_result.code == "sql_wrong" else "")
+        return job_result
 
-    def _set_purpose(self, named: str) -> None:
+    def _set_purpose(self, purpose: str) -> None:
         purposes = self.agent.first_credential.body.purposes
-        self.request.purpose = named or (purposes[0] if len(purposes) == 1 else "")
+        self.request.purpose = purpose or (purposes[0] if len(purposes) == 1 else "")
 
     # Looking
 
-    async def assets(self, wanted: forms.AssetsArguments) -> ToolResponse:
+    async def assets(self, tool_arguments: forms.AssetsArguments) -> ToolResponse:
         agent, member = self.agent, self.agent.first_credential.member
-        self._set_purpose(wanted.purpose)
+        self._set_purpose(tool_arguments.purpose)
         for service in self.at.service.list_all_services():
             await step_requests.fetch_latest_partner_versions(service)
-        shown: list[forms.AgentTable] = []
+        agent_tables: list[forms.AgentTable] = []
         described: list[TableToDescribe] = []
-        after, size, cut = wanted.after and resolve_asset_id(agent.core, wanted.after), 0, False
+        after, size, is_truncated = (
+            tool_arguments.after and resolve_asset_id(agent.core, tool_arguments.after),
+            0,
+            False,
+        )
         for name in await self._call_on_worker_thread(catalogue.list_readable_assets, agent):
             if (
                 name > after
-                and wanted.containing.lower() in format_local_asset_name(agent.core, name).lower()
+                and tool_arguments.containing.lower() in format_local_asset_name(agent.core, name).lower()
             ):
-                listed, readable = await self._call_on_worker_thread(self._build_catalog_entry, name)
-                size += len(msgspec.json.encode(listed))
-                size += sum(len(table.columns) for table in listed) * TYPE_BYTES
-                if cut := bool(shown and listed) and size > forms.BYTES_USUAL:
+                entries, readable = await self._call_on_worker_thread(self._build_catalog_entry, name)
+                size += len(msgspec.json.encode(entries))
+                size += sum(len(table.columns) for table in entries) * TYPE_BYTES
+                if is_truncated := bool(agent_tables and entries) and size > forms.BYTES_DEFAULT:
                     break
-                shown, described = shown + listed, described + readable
+                agent_tables, described = agent_tables + entries, described + readable
         types = await self._read_column_types(described)
         return AssetsToolResponse(
             tables=[
                 tool_responses.with_column_types(
                     table, types.get(resolve_asset_id(agent.core, table.asset), {})
                 )
-                for table in shown
+                for table in agent_tables
             ],
-            cut=cut,
+            cut=is_truncated,
             message="More tables are available. Call again with `after` for the next page, or filter with"
             " `containing`."
-            if cut
+            if is_truncated
             else "",
             may_make=[
                 pattern.removeprefix(f"{member}/")
@@ -231,18 +251,18 @@ class _ToolCall(PermittedCall):
         """A table as it is listed, unless it would be refused. Its types are read only if it would be permitted."""
         try:
             table = catalogue.require_queryable_table(self.agent, asset)
-            explanation, shown = self._explain_tables([table], None)
+            explanation, agent_tables = self._explain_tables([table], None)
         except RequestRefusedError as exc:
             if exc.code.startswith("purpose_"):
                 raise
             return [], []
-        outputs = explanation.outputs if explanation.outcome in PERMITTED else []
+        outputs = explanation.outputs if explanation.outcome in PERMITTED_OUTCOMES else []
         described = (table.build_type_lookup(output, self.agent.realm) for output in outputs)
-        return [entry for entry in shown if entry.outcome != "refuse"], list(filter(None, described))
+        return [entry for entry in agent_tables if entry.outcome != "refuse"], list(filter(None, described))
 
     async def _read_column_types(self, tables: list[TableToDescribe]) -> dict[str, dict[str, str]]:
         """The types of columns by asset, if the runner is free and can read them."""
-        if tables and not self.at.surroundings.runners.is_busy(self.request.credential):
+        if tables and not self.at.dependencies.runners.is_busy(self.request.credential):
             with suppress(RequestRefusedError):
                 return (await self._run_job(DescribeJob(tables))).types
         return {}
@@ -265,30 +285,32 @@ class _ToolCall(PermittedCall):
     def _explain_step(self, step: StepRequest) -> ExplainResponse:
         return explain_step(self.at.core, step, self.defaults(), self.at.service.get_reachable_members())
 
-    async def explain(self, wanted: forms.ExplainArguments) -> ToolResponse:
-        self._set_purpose(wanted.purpose)
-        parsed, _, tables = await self._parse_and_find_tables(wanted.sql)
+    async def explain(self, tool_arguments: forms.ExplainArguments) -> ToolResponse:
+        self._set_purpose(tool_arguments.purpose)
+        parsed, _, tables = await self._parse_and_find_tables(tool_arguments.sql)
 
         def build_explanation() -> ToolResponse:
-            self.request.statement = catalogue.build_salted_statement(self.at.surroundings.home, wanted.sql)
-            agent, parts, shown = self.agent, list[tuple[ExplainResponse, list[str]]](), list[Any]()
+            self.request.statement = catalogue.build_salted_statement(
+                self.at.dependencies.home, tool_arguments.sql
+            )
+            agent, parts, agent_tables = self.agent, list[tuple[ExplainResponse, list[str]]](), list[Any]()
             if tables:
-                answer, shown = self._explain_tables(tables, parsed.context)
+                response, agent_tables = self._explain_tables(tables, parsed.context)
                 parts.append(
                     (
-                        answer,
+                        response,
                         [build_extract_id(agent.first_credential.member, table.asset) for table in tables],
                     )
                 )
-            if wanted.asset:
-                asset = catalogue.resolve_writable_asset(agent, wanted.asset)
+            if tool_arguments.asset:
+                asset = catalogue.resolve_writable_asset(agent, tool_arguments.asset)
                 step = catalogue.build_base_step(self.request, tables, parsed.context)
                 parts.append((self._explain_step(catalogue.build_result_step(step, asset, None)), [asset]))
             outcomes = {"execute", *(tool_responses.to_tool_outcome(part) for part, _ in parts)}
             order: tuple[forms.ToolOutcome, ...] = ("refuse", "defer", "restrict", "execute")
             return AssetsToolResponse(
                 outcome=next(outcome for outcome in order if outcome in outcomes),
-                tables=shown,
+                tables=agent_tables,
                 because=deduplicate_by_json(
                     r for part, _ in parts for r in tool_responses.list_decision_reasons(part)
                 ),
@@ -301,14 +323,15 @@ class _ToolCall(PermittedCall):
 
         return await self._call_on_worker_thread(build_explanation)
 
-    async def why(self, wanted: forms.WhyArguments) -> ToolResponse:
-        if bool(wanted.request) == bool(wanted.asset):
+    async def why(self, tool_arguments: forms.WhyArguments) -> ToolResponse:
+        if bool(tool_arguments.request) == bool(tool_arguments.asset):
             raise RequestRefusedError("arguments_wrong", "Specify exactly one of `request` and `asset`.", 422)
-        if wanted.asset:
+        if tool_arguments.asset:
             return await self._call_on_worker_thread(
-                tool_responses.explain_version_decision, *await self._fetch_latest_version(wanted.asset)
+                tool_responses.explain_version_decision,
+                *await self._fetch_latest_version(tool_arguments.asset),
             )
-        earlier = await self._require_own_request(wanted.request)
+        earlier = await self._require_own_request(tool_arguments.request)
         if not earlier.intents:
             return forms.WhyToolResponse(
                 message=(
@@ -323,9 +346,11 @@ class _ToolCall(PermittedCall):
             self._add_decision_to_response, forms.WhyToolResponse(votes=decision.votes), decision
         )
 
-    async def lineage(self, wanted: forms.LineageArguments) -> ToolResponse:
+    async def lineage(self, tool_arguments: forms.LineageArguments) -> ToolResponse:
         return await self._call_on_worker_thread(
-            tool_responses.build_agent_lineage, self.agent, *await self._fetch_latest_version(wanted.asset)
+            tool_responses.build_agent_lineage,
+            self.agent,
+            *await self._fetch_latest_version(tool_arguments.asset),
         )
 
     async def _fetch_latest_version(self, name: str) -> tuple[Any, bytes]:
@@ -340,42 +365,44 @@ class _ToolCall(PermittedCall):
             raise RequestRefusedError("request_unknown", f"You have no request with the ID {request!r}.", 404)
         return earlier
 
-    def _add_decision_to_response(self, answer: ToolResponse, step_answer: StepResponse) -> ToolResponse:
-        core, intent = self.at.core, bytes.fromhex(step_answer.intent)
-        asked = core.coalitions.find_core_with_record(intent, core).holdings.get(intent, Intent)
-        assets = [group.asset for group in asked.body.classes] if asked is not None else []
-        outcome = tool_responses.to_tool_outcome(step_answer)
+    def _add_decision_to_response(self, response: ToolResponse, step_response: StepResponse) -> ToolResponse:
+        core, intent = self.at.core, bytes.fromhex(step_response.intent)
+        intent_record = core.coalitions.find_core_with_record(intent, core).record_set.get(intent, Intent)
+        assets = [group.asset for group in intent_record.body.classes] if intent_record is not None else []
+        outcome = tool_responses.to_tool_outcome(step_response)
         hint = "Call `wait` with this request ID." if outcome == "defer" else ""
         return replace(
-            answer,
+            response,
             outcome=outcome,
-            because=tool_responses.list_decision_reasons(step_answer),
-            needs=tool_responses.list_unmet_requirements(self.agent, step_answer, assets),
-            hint=_DECLINED if step_answer.declined_approvals else hint,
+            because=tool_responses.list_decision_reasons(step_response),
+            needs=tool_responses.list_unmet_requirements(self.agent, step_response, assets),
+            hint=_DECLINED_HINT if step_response.declined_approvals else hint,
         )
 
     # Working
 
-    async def query(self, wanted: forms.QueryArguments | forms.MakeArguments) -> ToolResponse:
+    async def query(self, tool_arguments: forms.QueryArguments | forms.MakeArguments) -> ToolResponse:
         request = self.request
-        self._set_purpose(wanted.purpose)
+        self._set_purpose(tool_arguments.purpose)
 
         def prepare_and_count_request() -> None:
-            request.statement = catalogue.build_salted_statement(self.at.surroundings.home, wanted.sql)
+            request.statement = catalogue.build_salted_statement(
+                self.at.dependencies.home, tool_arguments.sql
+            )
             request.tickets = self.tickets
             self.agent.count_request(request)
 
         await self._call_on_worker_thread(prepare_and_count_request)
-        return await self._execute_with_retries(wanted, None)
+        return await self._execute_with_retries(tool_arguments, None)
 
     make = query
 
-    async def wait(self, wanted: forms.WaitArguments) -> ToolResponse:
+    async def wait(self, tool_arguments: forms.WaitArguments) -> ToolResponse:
         # Check the request's agent first: `waiting` cancels an earlier call, which must not be another agent's.
-        await self._require_own_request(wanted.request)
-        ends = trio.current_time() + wanted.seconds
-        async with self.at.surroundings.runners.calls.register_sole_waiter(wanted.request):
-            earlier = await self._require_own_request(wanted.request)
+        await self._require_own_request(tool_arguments.request)
+        deadline = trio.current_time() + tool_arguments.seconds
+        async with self.at.dependencies.runners.call_queue.register_sole_waiter(tool_arguments.request):
+            earlier = await self._require_own_request(tool_arguments.request)
             if earlier.outcome != "defer" or earlier.statement is None:
                 message = f"This request is not pending. Its outcome was {earlier.code or earlier.outcome}."
                 raise RequestRefusedError(
@@ -390,9 +417,9 @@ class _ToolCall(PermittedCall):
             call = replace(
                 self, agent=agent, request=earlier, tickets=earlier.tickets, is_counted=False, outdated=[]
             )
-            answer = await call.resume_deferred_request(ends)
+            response = await call.resume_deferred_request(deadline)
             self.request.version = earlier.version
-            return answer
+            return response
         raise RequestRefusedError(
             "request_over",
             "A newer call is now waiting for this request.",
@@ -400,10 +427,10 @@ class _ToolCall(PermittedCall):
             "Use the result of that call.",
         )
 
-    async def resume_deferred_request(self, ends: float) -> ToolResponse:
+    async def resume_deferred_request(self, deadline: float) -> ToolResponse:
         """Go on with a deferred request."""
-        wanted = _parse_arguments(self.request.tool, self.request.arguments)
-        return await self.run_and_save_outcome(partial(self._execute_with_retries, wanted, ends))
+        tool_arguments = _parse_arguments(self.request.tool, self.request.arguments)
+        return await self.run_and_save_outcome(partial(self._execute_with_retries, tool_arguments, deadline))
 
     async def _parse_and_find_tables(
         self, sql: str
@@ -425,8 +452,10 @@ class _ToolCall(PermittedCall):
                 if agent.core.identity.member != get_member_id(asset)
                 for key in catalogue.list_agent_partitions(agent, asset) or [""]
             ]
-            most = SLOTS_ASKED_MAX if self.request.tool == "explain" else INPUTS_MAX
-            return names, replace(catalogue.build_base_step(self.request, [], None), inputs=slots[-most:])
+            partitions_max = EXPLAIN_PARTITIONS_MAX if self.request.tool == "explain" else INPUTS_MAX
+            return names, replace(
+                catalogue.build_base_step(self.request, [], None), inputs=slots[-partitions_max:]
+            )
 
         names, probe = await self._call_on_worker_thread(resolve_table_names)
         await step_requests.prefetch_step_inputs(self.at.service, probe)
@@ -441,24 +470,24 @@ class _ToolCall(PermittedCall):
         return parsed, names, tables
 
     async def _execute_with_retries(
-        self, wanted: forms.QueryArguments | forms.MakeArguments, ends: float | None
+        self, tool_arguments: forms.QueryArguments | forms.MakeArguments, deadline: float | None
     ) -> ToolResponse:
         """Go on with a query or a make as far as it is permitted. It waits for a deferral until `ends`."""
         asset = ""
-        if isinstance(wanted, forms.MakeArguments):
+        if isinstance(tool_arguments, forms.MakeArguments):
             asset = await self._call_on_worker_thread(
-                catalogue.resolve_writable_asset, self.agent, wanted.asset
+                catalogue.resolve_writable_asset, self.agent, tool_arguments.asset
             )
-        if asset and not self.at.surroundings.config.agents_results:
+        if asset and not self.at.dependencies.config.agents_results:
             raise RequestRefusedError(
                 "agents_off",
                 "This node is not configured to store results.",
                 409,
                 "The operator must set `results` under [agents] in node.toml.",
             )
-        for _ in range(TRIES_MAX):
+        for _ in range(ATTEMPTS_MAX):
             with suppress(StaleDecisionError):
-                return await self._execute_statement(wanted, asset, ends)
+                return await self._execute_statement(tool_arguments, asset, deadline)
         raise RequestRefusedError(
             "inputs_changed",
             "The call could not finish, because a policy decision or a list used to filter rows kept"
@@ -467,94 +496,98 @@ class _ToolCall(PermittedCall):
         )
 
     async def _execute_statement(
-        self, wanted: forms.QueryArguments | forms.MakeArguments, asset: str, ends: float | None
+        self, tool_arguments: forms.QueryArguments | forms.MakeArguments, asset: str, deadline: float | None
     ) -> ToolResponse:
         """Have the extract permitted, and run the statement. For `make`, have the result permitted, too.
 
-        Raises `OutdatedError` if a list or a decision has changed meanwhile, so that `_work` tries again.
+        Raises `StaleDecisionError` if a list or a decision has changed meanwhile, so that `_work` tries again.
         """
         request = self.request
-        parsed, names, tables = await self._parse_and_find_tables(wanted.sql)
+        parsed, names, tables = await self._parse_and_find_tables(tool_arguments.sql)
         lists = await self._call_on_worker_thread(self._get_filter_list_versions, tables, asset)
 
-        async def require_unchanged_decisions(*decided: PermittedStep, may_have_waited: bool) -> None:
-            for permit in decided:
+        async def require_unchanged_decisions(*decisions: PermittedStep, may_have_waited: bool) -> None:
+            for permit in decisions:
                 await self._require_unchanged_decision(permit, may_have_waited=may_have_waited)
             if lists != await self._call_on_worker_thread(self._get_filter_list_versions, tables, asset):
                 raise StaleDecisionError
 
-        extract, opened = await self._obtain_extract_decision(tables, parsed.context, ends)
-        if tables and extract.answer.outcome not in PERMITTED:
+        extract, extract_tables = await self._obtain_extract_decision(tables, parsed.context, deadline)
+        if tables and extract.answer.outcome not in PERMITTED_OUTCOMES:
             return await self._call_on_worker_thread(
                 self._add_decision_to_response, QueryToolResponse(), extract.answer
             )
-        if ends is not None:
+        if deadline is not None:
             await require_unchanged_decisions(extract, may_have_waited=True)
-        described = await self._call_on_worker_thread(lambda: [table.to_runner_table() for table in opened])
+        described = await self._call_on_worker_thread(
+            lambda: [table.to_runner_table() for table in extract_tables]
+        )
         outdated = sorted({*self.outdated} - {extract.answer.intent})
-        job = QueryJob(wanted.sql, extract, described, names, outdated=outdated)
+        job = QueryJob(tool_arguments.sql, extract, described, names, outdated=outdated)
         hint = (
             "The policy withholds some columns. Call `explain` to find out why."
             if extract.answer.outcome == "restrict"
             else ""
         )
-        if isinstance(wanted, forms.QueryArguments):
-            rows = min(wanted.rows, await self._call_on_worker_thread(self.agent.get_row_limit))
-            size = forms.BYTES_MAX if wanted.rows > forms.ROWS_USUAL else forms.BYTES_USUAL
+        if isinstance(tool_arguments, forms.QueryArguments):
+            rows = min(tool_arguments.rows, await self._call_on_worker_thread(self.agent.get_row_limit))
+            size = forms.BYTES_MAX if tool_arguments.rows > forms.ROWS_DEFAULT else forms.BYTES_DEFAULT
             job = msgspec.structs.replace(job, rows=rows, rows_bytes=size)
         try:
-            done = await self._run_job(job, hint)
+            job_result = await self._run_job(job, hint)
         except _JobError as exc:
             # An error of the database may quote data.
-            if exc.done.detail:
+            if exc.job_result.detail:
                 await require_unchanged_decisions(extract, may_have_waited=False)
                 await self._call_on_worker_thread(authorize_extract_access, self.at.core, extract.answer)
             if exc.code in ("permit_expired", "adverse_held"):
                 raise StaleDecisionError from exc
-            if len(opened) > len(tables) and exc.code not in OF_STATEMENT:
+            if len(extract_tables) > len(tables) and exc.code not in STATEMENT_ERROR_CODES:
                 # A table that this statement does not name may be at fault.
                 self.outdated.append(extract.answer.intent)
                 raise StaleDecisionError from exc
             raise
-        if isinstance(wanted, forms.QueryArguments):
+        if isinstance(tool_arguments, forms.QueryArguments):
             await require_unchanged_decisions(extract, may_have_waited=False)
             return await self._call_on_worker_thread(
                 lambda: self._build_authorized_rows_response(
-                    authorize_extract_access(self.at.core, extract.answer), done, tables, extract.answer
+                    authorize_extract_access(self.at.core, extract.answer), job_result, tables, extract.answer
                 )
             )
         step = catalogue.build_result_step(
-            catalogue.build_base_step(request, tables, parsed.context), asset, done.notes
+            catalogue.build_base_step(request, tables, parsed.context), asset, job_result.notes
         )
-        decision = await self._submit_and_await_votes(step, ends)
-        if decision.outcome not in PERMITTED:
+        decision = await self._submit_and_await_votes(step, deadline)
+        if decision.outcome not in PERMITTED_OUTCOMES:
             return await self._call_on_worker_thread(
                 self._add_decision_to_response, QueryToolResponse(), decision
             )
         await require_unchanged_decisions(
-            extract, PermittedStep(step, decision), may_have_waited=ends is not None
+            extract, PermittedStep(step, decision), may_have_waited=deadline is not None
         )
-        done = await self._run_job(msgspec.structs.replace(job, make=PermittedStep(step, decision)))
-        request.version = done.version
+        job_result = await self._run_job(msgspec.structs.replace(job, make=PermittedStep(step, decision)))
+        request.version = job_result.version
         if extract.answer.outcome == "restrict":
             causes = [*extract.answer.causes, *decision.causes]
             outputs = [*extract.answer.outputs, *decision.outputs]
             decision = replace(decision, outcome="restrict", causes=causes, outputs=outputs)
-        return await self._call_on_worker_thread(self._build_result_response, done, tables, asset, decision)
+        return await self._call_on_worker_thread(
+            self._build_result_response, job_result, tables, asset, decision
+        )
 
     def _build_authorized_rows_response(
         self,
-        cleared: AccessGrant[Literal["extract"]],
-        done: JobResult,
+        grant: AccessGrant[Literal["extract"]],
+        job_result: JobResult,
         tables: list[QueryTable],
         extract: StepResponse,
     ) -> ToolResponse:
-        del cleared
-        return self._build_result_response(done, tables, "", extract)
+        del grant
+        return self._build_result_response(job_result, tables, "", extract)
 
     def _build_result_response(
-        self, done: JobResult, tables: list[QueryTable], asset: str, answer: StepResponse
+        self, job_result: JobResult, tables: list[QueryTable], asset: str, response: StepResponse
     ) -> ToolResponse:
         return self._add_decision_to_response(
-            tool_responses.build_result_response(self.agent, done, tables, asset), answer
+            tool_responses.build_result_response(self.agent, job_result, tables, asset), response
         )

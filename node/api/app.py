@@ -2,7 +2,7 @@
 
 The API uses HTTP on a Unix socket, and TLS for workers if the settings say so.
 There are four roles: `bridge` runs steps, `agent` calls tools, `reader` only reads, and `operator` submits signed
-records. No role can change a decision. Every error is a `Problem` with a stable code.
+records. No role can change a decision. Every error is a `ErrorResponse` with a stable code.
 """
 
 from __future__ import annotations
@@ -43,28 +43,28 @@ from comity.node.client.problems import ErrorResponse, RequestRefusedError
 from comity.protocol.errors import ComityError, DecodeError, TransportError, VerificationError
 
 _OPERATIONS: Final = (
-    *bridge_routes.routes.listed,
-    *launch_routes.routes.listed,
-    *agent_routes.routes.listed,
-    *agent_routes.reader_routes.listed,
-    *audit_routes.routes.listed,
-    *subject_routes.routes.listed,
-    *evidence_routes.routes.listed,
-    *key_routes.routes.listed,
-    *pool_routes.routes.listed,
-    *share_routes.routes.listed,
-    *key_routes.reader_routes.listed,
-    *share_routes.reader_routes.listed,
-    *subject_routes.reader_routes.listed,
-    *reader_routes.routes.listed,
-    *governance_routes.trials.listed,
-    *code_routes.routes.listed,
-    *operator_routes.routes.listed,
-    *code_routes.operator_routes.listed,
-    *pool_routes.operator_routes.listed,
-    *share_routes.operator_routes.listed,
-    *governance_routes.proposals.listed,
-    *reader_routes.metrics_routes.listed,
+    *bridge_routes.routes.operations,
+    *launch_routes.routes.operations,
+    *agent_routes.routes.operations,
+    *agent_routes.reader_routes.operations,
+    *audit_routes.routes.operations,
+    *subject_routes.routes.operations,
+    *evidence_routes.routes.operations,
+    *key_routes.routes.operations,
+    *pool_routes.routes.operations,
+    *share_routes.routes.operations,
+    *key_routes.reader_routes.operations,
+    *share_routes.reader_routes.operations,
+    *subject_routes.reader_routes.operations,
+    *reader_routes.routes.operations,
+    *governance_routes.trial_routes.operations,
+    *code_routes.routes.operations,
+    *operator_routes.routes.operations,
+    *code_routes.operator_routes.operations,
+    *pool_routes.operator_routes.operations,
+    *share_routes.operator_routes.operations,
+    *governance_routes.proposal_routes.operations,
+    *reader_routes.metrics_routes.operations,
 )
 
 log = structlog.get_logger("comity.node.api")
@@ -84,7 +84,9 @@ def create_app(context: RequestContext) -> AccessControlMiddleware:
 
     app = build_starlette_app([*_OPERATIONS, Operation("GET", "/openapi.json", get_openapi_document)])
     app.state.desk = context
-    return AccessControlMiddleware(app, context.surroundings.tokens, context.surroundings.facts.count_request)
+    return AccessControlMiddleware(
+        app, context.dependencies.tokens, context.dependencies.metrics_collector.count_request
+    )
 
 
 def create_worker_app(context: RequestContext) -> WorkerAccessMiddleware:
@@ -92,7 +94,7 @@ def create_worker_app(context: RequestContext) -> WorkerAccessMiddleware:
     app = build_starlette_app(operation for operation in _OPERATIONS if operation.tag in ("bridge", "agent"))
     app.state.desk = context
     return WorkerAccessMiddleware(
-        app, context.surroundings.home, context.core.clock, context.surroundings.facts
+        app, context.dependencies.home, context.core.clock, context.dependencies.metrics_collector
     )
 
 

@@ -23,7 +23,7 @@ from comity.node.api.context import (
     parse_record_id,
 )
 from comity.node.client.audit_client import (
-    FETCH_S,
+    FETCH_TIMEOUT_S,
     CheckpointResponse,
     FetchRecordsRequest,
     FetchRecordsResponse,
@@ -51,11 +51,11 @@ from comity.protocol.serialization.envelope import decode_record
 
 routes = create_role_routes("reader")
 PageCursor = Annotated[str, msgspec.Meta(pattern=r"^(?:[0-9]{1,15}-(?:[0-9a-f]{64})?)?\Z")]
-TOGETHER = 128
+FETCH_BATCH_SIZE = 128
 """Records whose dependencies are followed together. Other work waits meanwhile."""
-ON_ITS_WAY_S: Final = 10
+IN_TRANSIT_S: Final = 10
 """A partner's intent that is younger than this may still arrive."""
-ASSETS_NAMED: Final = 5
+LISTED_ASSETS_MAX: Final = 5
 
 
 @routes.get("/members/{member}/votes", VoteComparisonResponse)
@@ -68,19 +68,21 @@ async def list_missing_intents(
 ) -> Response:
     """List the intents that another member voted on but that are missing from this node."""
     until, _, last = place.partition("-")
-    wanted = HistoryCursor(int(until) if until else before, since, bytes.fromhex(last) or None)
-    return build_json_response(await _find_missing_intents(at.service, member, wanted))
+    vote_range = HistoryCursor(int(until) if until else before, since, bytes.fromhex(last) or None)
+    return build_json_response(await _find_missing_intents(at.service, member, vote_range))
 
 
 @routes.post("/fetches", FetchRecordsResponse)
 async def fetch_records(at: CoalitionContextParam, form: FetchRecordsRequest) -> Response:
     """Fetch records and their dependencies from other members."""
     ids, missing = [parse_record_id(text) for text in form.ids], 0
-    end = trio.current_time() + FETCH_S
-    for first in range(0, len(ids), TOGETHER):
-        part, left = ids[first : first + TOGETHER], max(0.0, end - trio.current_time())
+    deadline = trio.current_time() + FETCH_TIMEOUT_S
+    for first in range(0, len(ids), FETCH_BATCH_SIZE):
+        batch, remaining_s = ids[first : first + FETCH_BATCH_SIZE], max(0.0, deadline - trio.current_time())
         missing += len(
-            await at.service.fetch_missing_records(partial(_find_missing_records, at.core, part), left)
+            await at.service.fetch_missing_records(
+                partial(_find_missing_records, at.core, batch), remaining_s
+            )
         )
     return build_json_response({"missing": missing})
 
@@ -88,46 +90,49 @@ async def fetch_records(at: CoalitionContextParam, form: FetchRecordsRequest) ->
 @routes.post("/checkpoints", CheckpointResponse)
 async def refresh_checkpoint(at: CoalitionContextParam) -> Response:
     """Sign a checkpoint if the node's log has grown, and ask all witnesses to cosign the latest one."""
-    asked = await at.surroundings.witnessing.refresh_cosignatures()
-    problems = {name: problem for name, problem in asked.items() if problem}
-    return build_json_response({"cosigned": sorted(asked.keys() - problems), "problems": problems})
+    witness_results = await at.dependencies.witnessing.refresh_cosignatures()
+    problems = {name: problem for name, problem in witness_results.items() if problem}
+    return build_json_response({"cosigned": sorted(witness_results.keys() - problems), "problems": problems})
 
 
 def _find_missing_records(core: CoalitionCore, ids: list[bytes]) -> tuple[bytes, ...]:
-    return collect_with_dependencies(ids, core.holdings.get)[1]
+    return collect_with_dependencies(ids, core.record_set.get)[1]
 
 
 async def _find_missing_intents(
-    service: CoalitionService, member: str, wanted: HistoryCursor
+    service: CoalitionService, member: str, vote_range: HistoryCursor
 ) -> VoteComparisonResponse:
     """Ask a member for some of its votes, and name the intents among them that are not held. Nothing is stored.
 
     An intent counts as missing only if the member shows it, with the signature of its author.
     """
     core = service.core
-    frame = await _send_member_request(service, member, VoteHistoryRequestFrame(wanted))
+    frame = await _send_member_request(service, member, VoteHistoryRequestFrame(vote_range))
     if not isinstance(frame, VoteHistoryFrame):
         problem = "its node runs a version of Comity that cannot list its votes"
         if frame is None:
             problem = "its node did not respond"
         return {"votes": 0, "missing": [], "next": "", "problem": problem}
-    lacking = set(frame.intents) - await service.call(core.store.find_existing_ids, frame.intents)
+    unknown_ids = set(frame.intents) - await service.call(core.store.find_existing_ids, frame.intents)
     missing: list[MissingIntent] = []
-    while lacking:
-        shown = await _send_member_request(
-            service, member, FetchFrame(tuple(sorted(lacking)[:FETCH_IDS_MAX]))
+    while unknown_ids:
+        response = await _send_member_request(
+            service, member, FetchFrame(tuple(sorted(unknown_ids)[:FETCH_IDS_MAX]))
         )
-        records, count = shown.records if isinstance(shown, RecordsFrame) else (), len(lacking)
-        missing += await service.call(_verify_missing_intents, core, records, lacking)
-        if len(lacking) == count:
+        records, count = response.records if isinstance(response, RecordsFrame) else (), len(unknown_ids)
+        missing += await service.call(_verify_missing_intents, core, records, unknown_ids)
+        if len(unknown_ids) == count:
             break
     more = frame.more
-    goes_on = more is not None and (more.at, more.before or b"") < (wanted.at, wanted.before or b"")
+    has_next_page = more is not None and (more.at, more.before or b"") < (
+        vote_range.at,
+        vote_range.before or b"",
+    )
     return {
         "votes": len(frame.intents),
         "missing": missing,
-        "next": f"{more.at}-{(more.before or b'').hex()}" if more is not None and goes_on else "",
-        "problem": "it listed intents but did not provide their records" if lacking else "",
+        "next": f"{more.at}-{(more.before or b'').hex()}" if more is not None and has_next_page else "",
+        "problem": "it listed intents but did not provide their records" if unknown_ids else "",
     }
 
 
@@ -141,21 +146,21 @@ async def _send_member_request(
 
 
 def _verify_missing_intents(
-    core: CoalitionCore, shown: Sequence[bytes], lacking: set[bytes]
+    core: CoalitionCore, encoded_records: Sequence[bytes], unknown_ids: set[bytes]
 ) -> list[MissingIntent]:
     """Describe the genuine intents among some records, and take them from those that are lacking."""
     missing: list[MissingIntent] = []
-    for data in shown:
+    for data in encoded_records:
         try:
-            record = verify_record(decode_record(data), core.holdings.directory)
+            record = verify_record(decode_record(data), core.record_set.directory)
         except (DecodeError, VerificationError):
             continue
         header, body = record.header, record.body
-        if record.id not in lacking or not isinstance(body, Intent) or header.coalition != core.coalition:
+        if record.id not in unknown_ids or not isinstance(body, Intent) or header.coalition != core.coalition:
             continue
-        lacking.remove(record.id)
-        if header.member == core.identity.member or header.at < core.clock.now() - ON_ITS_WAY_S:
-            assets = [group.asset for group in body.classes[:ASSETS_NAMED]]
-            named = {"intent": record.id.hex(), "member": header.member, "purpose": body.purpose}
-            missing.append({**named, "at": header.at, "assets": assets})  # type: ignore[typeddict-item]
+        unknown_ids.remove(record.id)
+        if header.member == core.identity.member or header.at < core.clock.now() - IN_TRANSIT_S:
+            assets = [group.asset for group in body.classes[:LISTED_ASSETS_MAX]]
+            summary = {"intent": record.id.hex(), "member": header.member, "purpose": body.purpose}
+            missing.append({**summary, "at": header.at, "assets": assets})  # type: ignore[typeddict-item]
     return missing

@@ -35,7 +35,7 @@ from comity.node.client.governance_schemas import (
     ReleaseResponse,
     RetainedVersions,
 )
-from comity.node.client.list_filters import LEFT_OUT, LEFT_OUT_MAX
+from comity.node.client.list_filters import REMAINING_COUNT_HEADER, REMAINING_COUNT_MAX
 from comity.node.client.permit_values import PermitValues, PermitValuesRequest
 from comity.node.client.problems import RequestRefusedError, format_clause, parse_hex_id
 from comity.node.client.step_schemas import (
@@ -99,7 +99,7 @@ from comity.node.views import node_state
 from comity.node.views.expiry_warnings import list_expiry_warnings
 from comity.protocol.errors import StoreError
 
-PREPARE_S: Final = 1.0
+AUDIT_MODE_PREPARE_TIMEOUT_S: Final = 1.0
 """How long partners are asked for the newest versions of the inputs of an observed step. The step waits meanwhile."""
 
 log = structlog.get_logger("comity.node.api")
@@ -113,59 +113,64 @@ async def submit_step(at: NodeContextParam, form: StepRequest) -> Response:
     if form.follows:
         await at.authorize_request(parse_hex_id(form.follows, "follows"))
 
-    config = at.surroundings.config
+    config = at.dependencies.config
 
     def run_pre_submit_checks() -> tuple[bool, list[str], list[CodedReason]]:
         sync_audit_mode(at.core)
-        is_observed = is_step_in_audit_mode(at.core, form)
-        is_strict = config.require_published_rules and not is_observed
+        is_audit_mode = is_step_in_audit_mode(at.core, form)
+        is_strict = config.require_published_rules and not is_audit_mode
         warnings, causes = at.project_rules.check_step(at.core, form, is_strict=is_strict)
         if form.follows:
-            return is_observed, warnings, causes
+            return is_audit_mode, warnings, causes
         record_downstream_readers(at.core, form)
         warnings += iter_open_export_warnings(at.core, form)
         return (
-            is_observed,
+            is_audit_mode,
             warnings,
-            causes if is_observed or causes else block_ungoverned_exports(at.core, form),
+            causes if is_audit_mode or causes else block_ungoverned_exports(at.core, form),
         )
 
-    is_observed, warnings, causes = await at.service.call(run_pre_submit_checks)
+    is_audit_mode, warnings, causes = await at.service.call(run_pre_submit_checks)
     form = replace(form, policies=[])
     if causes:
         assets, cause = sorted({output.asset for output in form.outputs}), causes[0]
-        refused = RefusalRequest(form.run, form.step, assets, f"Comity: {cause.message}", [cause.code])
+        refusal_report = RefusalRequest(form.run, form.step, assets, f"Comity: {cause.message}", [cause.code])
         await at.service.call(
-            reported_refusals.remember_refusal_in_coalitions, at.core, refused, at.compute_first_sent_time()
+            reported_refusals.remember_refusal_in_coalitions,
+            at.core,
+            refusal_report,
+            at.compute_first_sent_time(),
         )
-        answer = StepResponse(intent="", outcome="refuse", causes=causes)
-    elif is_observed:
-        answer = await _evaluate_in_audit_mode(at, form)
+        response = StepResponse(intent="", outcome="refuse", causes=causes)
+    elif is_audit_mode:
+        response = await _evaluate_in_audit_mode(at, form)
     else:
-        answer = await api_steps.submit_and_wait(at.service, config, form)
-        warnings += await at.service.call(list_expiry_warnings, at.core, answer.intent, at.worker)
-    if at.repeats_s is None:
+        response = await api_steps.submit_and_wait(at.service, config, form)
+        warnings += await at.service.call(list_expiry_warnings, at.core, response.intent, at.worker)
+    if at.retry_age_s is None:
         warnings = at.project_rules.filter_new_warnings(form, warnings)
-    return build_json_response(replace(answer, warnings=warnings))
+    return build_json_response(replace(response, warnings=warnings))
 
 
-async def _evaluate_in_audit_mode(at: RequestContext, form: StepRequest) -> StepResponse:
+async def _evaluate_in_audit_mode(at: RequestContext, step_request: StepRequest) -> StepResponse:
     """Note how a step would have been decided, and let it run as before, whatever the outcome is."""
     core = at.core
     try:
-        with trio.move_on_after(PREPARE_S):
-            await api_steps.prefetch_step_inputs(at.service, form)
-        defaults = await at.service.call(api_steps.get_step_defaults, core, at.surroundings.config)
-        for coalition, share in (
-            await at.service.call(split_audit_mode_request, core, form, defaults)
+        with trio.move_on_after(AUDIT_MODE_PREPARE_TIMEOUT_S):
+            await api_steps.prefetch_step_inputs(at.service, step_request)
+        defaults = await at.service.call(api_steps.get_step_defaults, core, at.dependencies.config)
+        for coalition, coalition_step in (
+            await at.service.call(split_audit_mode_request, core, step_request, defaults)
         ).items():
-            note = at.with_core(coalition).observer.record_step
-            await at.service.call(note, coalition, share, defaults, at.service.get_reachable_members())
+            record_outcome = at.with_core(coalition).audit_mode_counter.record_step
+            await at.service.call(
+                record_outcome, coalition, coalition_step, defaults, at.service.get_reachable_members()
+            )
     except StoreError:
         raise
     except Exception as exc:  # noqa: BLE001  # whatever is wrong here must not stop a step that nobody governs yet
-        log.warning("observation_failed", step=form.step, detail=str(exc))
-    exports = await at.service.call(list_possible_exports, core, form)
+        log.warning("observation_failed", step=step_request.step, detail=str(exc))
+    exports = await at.service.call(list_possible_exports, core, step_request)
     return StepResponse(
         intent="", outcome="ungoverned", governed_inputs=[], in_audit_mode=True, exports=exports
     )
@@ -177,14 +182,15 @@ async def get_step_status(
 ) -> Response:
     """Get the status of an intent."""
     await at.authorize_request(parse_record_id(intent))
-    wait_s = min(wait_s, at.surroundings.config.wait_max_s)
-    answer = await api_steps.wait_for_decision(at.service, parse_record_id(intent), wait_s)
-    if answer.outcome in ("execute", "restrict"):
+    wait_s = min(wait_s, at.dependencies.config.wait_max_s)
+    response = await api_steps.wait_for_decision(at.service, parse_record_id(intent), wait_s)
+    if response.outcome in ("execute", "restrict"):
         # Only now is it known which approvals and reviews the step relies on.
-        answer = replace(
-            answer, warnings=await at.service.call(list_expiry_warnings, at.core, answer.intent, at.worker)
+        response = replace(
+            response,
+            warnings=await at.service.call(list_expiry_warnings, at.core, response.intent, at.worker),
         )
-    return build_json_response(answer)
+    return build_json_response(response)
 
 
 @routes.get("/steps/{intent}/columns", ComparedColumns)
@@ -227,7 +233,7 @@ async def start_output(at: NodeContextParam, form: StartRequest) -> Response:
     """Start work on an output."""
     await at.authorize_request(form)
     return await at.call_and_respond(
-        lambda: sealing_keys.start_output(at.core, at.surroundings.home, form, at.compute_first_sent_time())
+        lambda: sealing_keys.start_output(at.core, at.dependencies.home, form, at.compute_first_sent_time())
     )
 
 
@@ -236,8 +242,8 @@ async def record_materialization(at: NodeContextParam, form: MaterializationRequ
     """Record a materialized output."""
     await at.authorize_request(form)
     home, sharing, asset = (
-        at.surroundings.home,
-        at.surroundings.sharing,
+        at.dependencies.home,
+        at.dependencies.sharing,
         resolve_asset_id(at.core, form.asset),
     )
 
@@ -249,27 +255,27 @@ async def record_materialization(at: NodeContextParam, form: MaterializationRequ
             if output.subjects:
                 salts = withdrawal_periods.list_index_salts(at.core, home, output.start, output.partition)
                 require_index_uploaded(home, output.subjects, salts)
-        answer = materializations.record_materialization(at.core, form, repeats=at.repeats_s is not None)
+        response = materializations.record_materialization(at.core, form, is_retry=at.retry_age_s is not None)
         # Also without an endpoint: an input that was once reported without its place stays a second dataset.
-        lineage_outbox.save_dataset_locations(at.core, form, answer)
-        answer = replace(
-            answer, warnings=check_new_version_classified(at.core, asset, bytes.fromhex(answer.actuation))
+        lineage_outbox.save_dataset_locations(at.core, form, response)
+        response = replace(
+            response, warnings=check_new_version_classified(at.core, asset, bytes.fromhex(response.actuation))
         )
         if not is_shared():
-            return answer
-        versions = [bytes.fromhex(version.actuation) for version in (answer, *answer.also)]
+            return response
+        versions = [bytes.fromhex(version.actuation) for version in (response, *response.also)]
         try:
             for core in list_sharing_coalitions(at.core, asset):
                 shares.save_partitioning(
-                    core, at.with_core(core).surroundings.home, versions[0], form.partitioning
+                    core, at.with_core(core).dependencies.home, versions[0], form.partitioning
                 )
-            return replace(answer, not_shared=shares.offer_new_versions(at.core, sharing.files, versions))
+            return replace(response, not_shared=shares.offer_new_versions(at.core, sharing.files, versions))
         except RequestRefusedError as refusal:
             # The versions are recorded, so the step must not get an error. The node looks at them again by itself.
             cause = CodedReason(refusal.code, message=format_clause(refusal.message))
-            return replace(answer, not_shared=[cause])
+            return replace(response, not_shared=[cause])
 
-    answer = await at.call_and_respond(record_and_share_versions)
+    response = await at.call_and_respond(record_and_share_versions)
     if is_shared():
         partitions = [output.partition for output in (form, *form.also)]
         await at.service.run_and_log_errors(
@@ -278,14 +284,14 @@ async def record_materialization(at: NodeContextParam, form: MaterializationRequ
     if form.subjects and not form.partition:
         # The version may be a list whose withdrawal period is 0.
         await expire_withdrawal_periods(at.service, home)
-    return answer
+    return response
 
 
 @routes.post("/failures", FailureResponse)
 async def report_step_failure(at: NodeContextParam, form: FailureRequest) -> Response:
     """Report that a step failed."""
     await at.authorize_request(form)
-    if not at.surroundings.config.openlineage_url:
+    if not at.dependencies.config.openlineage_url:
         return build_json_response(FailureResponse(0))
     return await at.call_and_respond(lineage_outbox.record_step_failure, at.core, form)
 
@@ -295,7 +301,7 @@ async def record_discarded_result(at: NodeContextParam, form: DiscardRequest) ->
     """Record a staged result that was discarded instead of committed."""
     await at.authorize_request(form)
     return await at.call_and_respond(
-        materializations.record_discard, at.core, form, repeats=at.repeats_s is not None
+        materializations.record_discard, at.core, form, is_retry=at.retry_age_s is not None
     )
 
 
@@ -313,7 +319,7 @@ async def record_publication(at: NodeContextParam, form: PublicationRequest) -> 
     """Record that a version is being copied to partners."""
     await at.authorize_request(form)
     return await at.call_and_respond(
-        copies.update_wildcard_copy, at.core, at.surroundings.home, parse_record_id(form.actuation), form
+        copies.update_wildcard_copy, at.core, at.dependencies.home, parse_record_id(form.actuation), form
     )
 
 
@@ -329,7 +335,7 @@ async def list_retained_versions(at: NodeContextParam) -> Response:
     """List the versions that stores must retain for per-version approval. Workers see only their own assets."""
     results = await run_generator_incrementally(at.service, copies.iter_versions_to_retain(at.core))
     return build_json_response(
-        [kept for kept in results if at.worker is None or at.worker.covers(kept.asset)]
+        [retained for retained in results if at.worker is None or at.worker.covers(retained.asset)]
     )
 
 
@@ -356,7 +362,7 @@ async def record_version_deletion(at: NodeContextParam, form: DeletionRequest) -
         )
     await at.authorize_request(form)
     if form.place == "store":
-        at.surroundings.runners.delete_extracts()
+        at.dependencies.runners.delete_extracts()
     return await at.call_and_respond(out_of_date_versions.record_deletion, at.core, form)
 
 
@@ -370,7 +376,7 @@ async def predict_step_decision(
     reachable = at.service.get_reachable_members()
 
     def build_explanation() -> ExplainResponse:
-        defaults = api_steps.get_step_defaults(at.core, at.surroundings.config)
+        defaults = api_steps.get_step_defaults(at.core, at.dependencies.config)
         return explain_step(at.core, form, defaults, reachable, tier)
 
     return await at.call_and_respond(build_explanation)
@@ -388,10 +394,10 @@ async def get_partner_assets(
     at: NodeContextParam, *, out_of_date: bool = False, complete: bool = False
 ) -> Response:
     """List the assets that partners publish or share. `out_of_date` and `complete` include unreadable versions."""
-    answer = build_json_response(await list_partner_assets(at, out_of_date=out_of_date, complete=complete))
-    if left_out := await at.service.call(published_assets.count_omitted_partner_versions, at.core):
-        answer.headers[LEFT_OUT] = str(min(left_out, LEFT_OUT_MAX + 1))
-    return answer
+    response = build_json_response(await list_partner_assets(at, out_of_date=out_of_date, complete=complete))
+    if omitted_count := await at.service.call(published_assets.count_omitted_partner_versions, at.core):
+        response.headers[REMAINING_COUNT_HEADER] = str(min(omitted_count, REMAINING_COUNT_MAX + 1))
+    return response
 
 
 @routes.post("/checks", CheckResponse)
@@ -408,4 +414,4 @@ async def get_obligation_keys_and_lists(at: NodeContextParam, form: PermitValues
     """Get the keys and lists that a permit's obligations require."""
     intent = parse_hex_id(form.intent, "intent")
     await at.authorize_request(intent)
-    return await at.call_and_respond(build_permit_values, at.core, at.surroundings.home, intent)
+    return await at.call_and_respond(build_permit_values, at.core, at.dependencies.home, intent)

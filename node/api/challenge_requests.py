@@ -15,28 +15,30 @@ from comity.protocol.bodies.execution import Challenge
 from comity.protocol.exchange.frames import ChallengeRequestFrame, encode_frame
 from comity.protocol.serialization.verified import VerifiedRecord
 
-NEEDED_S: Final = 3.0
+REQUIRED_CHALLENGE_TIMEOUT_S: Final = 3.0
 """The longest wait for challenges on which a decision may depend."""
-WANTED_S: Final = 0.5
+OPTIONAL_CHALLENGE_TIMEOUT_S: Final = 0.5
 """The longest wait for challenges that no rule reads."""
 
 
 async def request_challenges(
-    service: CoalitionService, frame: ChallengeRequestFrame, within_s: float = NEEDED_S
+    service: CoalitionService, frame: ChallengeRequestFrame, timeout_s: float = REQUIRED_CHALLENGE_TIMEOUT_S
 ) -> list[VerifiedRecord[Challenge]]:
     """The challenges of f+1 other members, or of fewer if the time is over.
 
     For a TPM all connected members are waited for, because a liar's secret does not unwrap.
     """
     core, challenges = service.core, list[VerifiedRecord[Challenge]]()
-    epoch = await service.call(lambda: core.holdings.epoch)
-    with trio.move_on_after(within_s):
+    epoch = await service.call(lambda: core.record_set.epoch)
+    with trio.move_on_after(timeout_s):
         async with trio.open_nursery() as nursery:
 
             async def request_member_challenge(member: str) -> None:
-                answer = await service.request_from_member(member, encode_frame(frame))
-                if (taken := await service.call(store_received_challenge, core, member, answer)) is not None:
-                    challenges.append(taken)
+                response = await service.request_from_member(member, encode_frame(frame))
+                if (
+                    accepted_challenge := await service.call(store_received_challenge, core, member, response)
+                ) is not None:
+                    challenges.append(accepted_challenge)
                 if len(challenges) >= count_required_challengers(epoch) and not frame.certificate:
                     nursery.cancel_scope.cancel()
 
@@ -56,14 +58,14 @@ async def ensure_recent_challenges(service: CoalitionService) -> list[bytes]:
     def compute_renewal_timeout_s() -> float:
         if not uses_challenges(core):
             return 0.0
-        is_old = not 0 <= core.clock.now() - recent.asked_at < RENEW_S
-        if not is_old and len(recent.ids) >= count_required_challengers(core.holdings.epoch):
+        is_old = not 0 <= core.clock.now() - recent.requested_at < RENEW_S
+        if not is_old and len(recent.ids) >= count_required_challengers(core.record_set.epoch):
             return 0.0
         if has_freshness_rule(core):
-            return NEEDED_S
-        return WANTED_S if is_old else 0.0
+            return REQUIRED_CHALLENGE_TIMEOUT_S
+        return OPTIONAL_CHALLENGE_TIMEOUT_S if is_old else 0.0
 
-    if service.get_connected_members() and (within_s := await service.call(compute_renewal_timeout_s)):
-        challenges = await request_challenges(service, ChallengeRequestFrame(), within_s)
-        recent.ids, recent.asked_at = tuple(record.id for record in challenges), core.clock.now()
+    if service.get_connected_members() and (timeout_s := await service.call(compute_renewal_timeout_s)):
+        challenges = await request_challenges(service, ChallengeRequestFrame(), timeout_s)
+        recent.ids, recent.requested_at = tuple(record.id for record in challenges), core.clock.now()
     return list(recent.ids)

@@ -22,8 +22,8 @@ from comity.node.api.share_service import ShareService
 from comity.node.api.unavailable_coalitions import require_coalitions_available
 from comity.node.api.unpublished_rules import ProjectPolicyChecker
 from comity.node.api.worker_scope import require_within_token_scope
-from comity.node.client.coalition_choice import COALITION
-from comity.node.client.node_client import REPEATS
+from comity.node.client.coalition_choice import COALITION_HEADER
+from comity.node.client.node_client import REPEATS_HEADER
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.coalition.invitations import InvitationServer
 from comity.node.core.core import CoalitionCore
@@ -47,19 +47,19 @@ P = ParamSpec("P")
 RecordId: TypeAlias = Annotated[
     str, msgspec.Meta(extra_json_schema={"pattern": f"^[0-9A-Fa-f]{{{2 * DIGEST_BYTES}}}$"})
 ]
-"""The pattern is only for the OpenAPI document. `id_of` checks ids, because its message says more."""
+"""The pattern is only for the OpenAPI document. `parse_record_id` checks ids, because its message says more."""
 Unsigned: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)]
 Tier: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=3)]
 RouteRole: TypeAlias = Literal["agent", "bridge", "reader", "operator"]
 WebUiRole: TypeAlias = Literal["operator", "reader"]
 
-CODE_S: Final = 120.0
+SIGN_IN_LINK_LIFETIME_S: Final = 120.0
 """How long a link to the web page works."""
-FETCH_S: Final = 20.0
+FETCH_TIMEOUT_S: Final = 20.0
 """How long a bundle or a lineage may wait for records of other members."""
-REPEATS_S_MAX: Final = 86_400.0
+RETRY_AGE_S_MAX: Final = 86_400.0
 """The bridge repeats a request for an hour at most."""
-ADMITTED: Final[Mapping[RouteRole, tuple[str, ...]]] = {
+ALLOWED_TOKEN_ROLES: Final[Mapping[RouteRole, tuple[str, ...]]] = {
     "agent": ("agent", "bridge"),
     "bridge": ("bridge",),
     "reader": ("reader", "operator"),
@@ -88,14 +88,14 @@ class ApiDependencies:
 
     config: Config
     tokens: Mapping[str, bytes]
-    addresses: Callable[[], dict[str, tuple[str, ...]]]
-    listens: Callable[[], tuple[str, ...]]
-    seen: Callable[[], Mapping[str, PeerConnection]]
-    facts: MetricsExporter
-    page_link: Callable[[WebUiRole], str]
+    get_node_addresses: Callable[[], dict[str, tuple[str, ...]]]
+    get_listen_addresses: Callable[[], tuple[str, ...]]
+    get_peer_connections: Callable[[], Mapping[str, PeerConnection]]
+    metrics_collector: MetricsExporter
+    create_web_ui_link: Callable[[WebUiRole], str]
     home: NodeDirectory
-    desks: Mapping[bytes, RequestContext]
-    open_joined: Callable[[], Awaitable[None]]
+    coalition_contexts: Mapping[bytes, RequestContext]
+    open_joined_coalitions: Callable[[], Awaitable[None]]
     runners: RunnerManager
     witnessing: WitnessTask
     invitations: InvitationServer
@@ -115,64 +115,64 @@ class RequestContext:
     """
 
     service: CoalitionService
-    surroundings: ApiDependencies
-    repeats: RefusalBackoff = field(default_factory=RefusalBackoff)
-    observer: AuditModeCounter = field(default_factory=AuditModeCounter)
+    dependencies: ApiDependencies
+    refused_repeats: RefusalBackoff = field(default_factory=RefusalBackoff)
+    audit_mode_counter: AuditModeCounter = field(default_factory=AuditModeCounter)
     project_rules: ProjectPolicyChecker = field(default_factory=ProjectPolicyChecker)
     worker: WorkerToken | None = None
-    repeats_s: float | None = None
+    retry_age_s: float | None = None
 
     @property
     def core(self) -> CoalitionCore:
         """The core. Only use it in the worker's thread, through `answer` or the service."""
         return self.service.core
 
-    async def authorize_request(self, asked: object) -> None:
+    async def authorize_request(self, target: object) -> None:
         """Hold a worker to the bounds of its token. `asked` is the form of the request, or what a path names.
 
         Raises:
             Refused: `outside_of_token`; `governance_missing`: the request needs a coalition that is out.
         """
-        if self.core.coalitions.out:
-            await self.service.call(require_coalitions_available, self.core, asked)
+        if self.core.coalitions.unavailable:
+            await self.service.call(require_coalitions_available, self.core, target)
         if self.worker is not None:
             for core in self.core.coalitions:
-                await self.service.call(require_within_token_scope, core, self.worker, asked)
+                await self.service.call(require_within_token_scope, core, self.worker, target)
 
     def with_core(self, core: CoalitionCore) -> RequestContext:
         """The same request, in another coalition. Refused with `starting` while the node opens that coalition."""
         if core is self.core:
             return self
-        context = self.surroundings.desks.get(core.coalition)
+        context = self.dependencies.coalition_contexts.get(core.coalition)
         if context is None:
             raise RequestRefusedError(
                 "starting", f"The node is still loading the coalition {core.name}.", 503
             )
-        return replace(context, worker=self.worker, repeats_s=self.repeats_s)
+        return replace(context, worker=self.worker, retry_age_s=self.retry_age_s)
 
     async def select_coalition_by_name(self, coalition: str) -> RequestContext:
-        """The same request, in the coalition with a name or an id. Raises as `core_named`."""
-        await self.surroundings.open_joined()
+        """The same request, in the coalition with a name or an id. Raises as `select_core_by_name`."""
+        await self.dependencies.open_joined_coalitions()
         return self.with_core(await self.service.call(select_core_by_name, self.core, coalition))
 
     async def select_coalition_by_subject(self, subject: str = "") -> RequestContext:
-        """The same request, in the coalition that knows a record, an asset or a run. Raises as `core_knowing`."""
+        """The same request, in the coalition that knows a record, an asset or a run. Raises as `select_core_by_subject`."""
         if not self.core.coalitions.has_multiple:
             return self
         return self.with_core(await self.service.call(select_core_by_subject, self.core, subject))
 
     async def select_request_coalition(self, request: Request, subject: str = "") -> RequestContext:
         """The same request, in the coalition that it names, or else as `about` finds it."""
-        named = request.headers.get(COALITION)
+        coalition_name = request.headers.get(COALITION_HEADER)
         return await (
-            self.select_coalition_by_name(unquote(named))
-            if named
+            self.select_coalition_by_name(unquote(coalition_name))
+            if coalition_name
             else self.select_coalition_by_subject(subject)
         )
 
     def compute_first_sent_time(self) -> int | None:
         """The time since which the same request may have been answered before; None if it is no repetition."""
-        return None if self.repeats_s is None else int(self.core.clock.now() - self.repeats_s) - 1
+        return None if self.retry_age_s is None else int(self.core.clock.now() - self.retry_age_s) - 1
 
     async def call_and_respond(
         self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs
@@ -184,37 +184,41 @@ class RequestContext:
         """The same id. If the record is missing here, it is fetched from members that are online."""
         store = self.core.store
         await self.service.fetch_missing_records(
-            lambda: () if store.find_existing_ids([record_id]) else (record_id,), FETCH_S
+            lambda: () if store.find_existing_ids([record_id]) else (record_id,), FETCH_TIMEOUT_S
         )
         return record_id
 
 
-async def run_generator_incrementally(service: CoalitionService, reading: Iterator[T | None]) -> T:
+async def run_generator_incrementally(service: CoalitionService, generator: Iterator[T | None]) -> T:
     """The answer of a generator of the core that yields None while it reads, so that other work gets its turn."""
-    answer: T | None = None
-    while answer is None:
-        answer = await service.call(partial(next, reading))
-    return answer
+    result: T | None = None
+    while result is None:
+        result = await service.call(partial(next, generator))
+    return result
 
 
 async def fetch_lineage(service: CoalitionService, name: str, partition: str | None = None) -> bytes:
     """The record that a name stands for. Its dependencies are fetched from members that are online."""
     core = service.core
     target = await service.call(record_lookup.resolve_record_id, core, name, partition)
-    reading = ancestry.prefetch_dependencies(core, target)
-    while await service.call(partial(next, reading, "end")) is None:
+    generator = ancestry.prefetch_dependencies(core, target)
+    while await service.call(partial(next, generator, "end")) is None:
         pass
-    await service.fetch_missing_records(partial(ancestry.find_missing_ancestors, core, target), FETCH_S)
+    await service.fetch_missing_records(
+        partial(ancestry.find_missing_ancestors, core, target), FETCH_TIMEOUT_S
+    )
     return target
 
 
 async def _build_node_context(request: Request) -> RequestContext:
     context: RequestContext = request.app.state.desk
-    worker, repeats = request.scope["state"].get("worker"), request.headers.get(REPEATS)
-    if worker is None and repeats is None:
+    worker, retry_header = request.scope["state"].get("worker"), request.headers.get(REPEATS_HEADER)
+    if worker is None and retry_header is None:
         return context
     return replace(
-        context, worker=worker, repeats_s=None if repeats is None else _parse_retry_age_header(repeats)
+        context,
+        worker=worker,
+        retry_age_s=None if retry_header is None else _parse_retry_age_header(retry_header),
     )
 
 
@@ -223,9 +227,11 @@ def _parse_retry_age_header(text: str) -> float:
         value = float(text)
     except ValueError:
         value = -1.0
-    if not 0.0 <= value <= REPEATS_S_MAX:
+    if not 0.0 <= value <= RETRY_AGE_S_MAX:
         raise RequestRefusedError(
-            "form_invalid", f"The HTTP header {REPEATS} must be between 0 and {REPEATS_S_MAX:g} seconds.", 422
+            "form_invalid",
+            f"The HTTP header {REPEATS_HEADER} must be between 0 and {RETRY_AGE_S_MAX:g} seconds.",
+            422,
         )
     return value
 
@@ -241,9 +247,9 @@ CoalitionContextParam: TypeAlias = Annotated[RequestContext, FromRequest(_build_
 """The parameter by which a route gets the coalition that the request names, or that knows what its path names."""
 
 
-def create_role_routes(visitor: RouteRole, prefix: str = "/v1") -> OperationGroup:
+def create_role_routes(route_role: RouteRole, prefix: str = "/v1") -> OperationGroup:
     """Operations for a role. Another role is refused with `role_forbidden`."""
-    roles = ADMITTED[visitor]
+    roles = ALLOWED_TOKEN_ROLES[route_role]
 
     def require_allowed_role(request: Request) -> None:
         role = request.scope["state"]["role"]
@@ -254,7 +260,7 @@ def create_role_routes(visitor: RouteRole, prefix: str = "/v1") -> OperationGrou
                 403,
             )
 
-    return OperationGroup(prefix, require_allowed_role, visitor)
+    return OperationGroup(prefix, require_allowed_role, route_role)
 
 
 def build_json_response(value: object) -> Response:

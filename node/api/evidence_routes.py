@@ -31,22 +31,27 @@ async def get_step_challenges(at: NodeContextParam, form: ChallengesRequest) -> 
     await at.service.call(
         lambda: get_tracked_intent(at.core.coalitions.find_core_with_record(intent, at.core), intent)
     )
-    answers: list[CoalitionChallenges] = []
-    for core, share in await at.service.call(list_linked_intents, at.core, intent):
+    responses: list[CoalitionChallenges] = []
+    for core, coalition_intent in await at.service.call(list_linked_intents, at.core, intent):
         if not await at.service.call(evidence.supports_device_evidence, core):
             continue
-        service, key = at.service.get_service_for_core(core), core.identity.author.signer.key_id.hex()
+        service, key = (
+            at.service.get_service_for_core(core),
+            core.identity.signing_identity.signer.key_id.hex(),
+        )
         if form.certificate:
             records = await request_challenges(service, ChallengeRequestFrame(form.certificate, form.key))
             ids, wrapped = [record.id for record in records], [record.body.wrapped for record in records]
         else:
             ids, wrapped = await ensure_recent_challenges(service), []
-        tracked = await at.service.call(get_tracked_intent, core, share)
+        tracked = await at.service.call(get_tracked_intent, core, coalition_intent)
         sources = sorted(
             digest.hex() for digest in evidence.collect_source_digests(tracked.intent.body.classes)
         )
-        answers.append(CoalitionChallenges(share.hex(), key, [id_.hex() for id_ in ids], wrapped, sources))
-    return build_json_response(answers)
+        responses.append(
+            CoalitionChallenges(coalition_intent.hex(), key, [id_.hex() for id_ in ids], wrapped, sources)
+        )
+    return build_json_response(responses)
 
 
 @routes.post("/evidence", EvidenceResponse)
@@ -57,15 +62,17 @@ async def submit_evidence(at: NodeContextParam, form: EvidenceRequest) -> Respon
 
     def record_evidence() -> EvidenceResponse:
         core = at.core.coalitions.find_core_with_record(intent, at.core)
-        named = evidence.collect_source_digests(get_tracked_intent(core, intent).intent.body.classes)
-        sources = named.intersection(parse_hex_id(text, "sources") for text in form.sources)
-        answered = [parse_hex_id(text, "challenges") for text in form.challenges]
-        written = attestations.sign_attestation(
-            core, intent, form.context, sources, answered, form.context_key, form.quoted
+        declared_sources = evidence.collect_source_digests(
+            get_tracked_intent(core, intent).intent.body.classes
+        )
+        sources = declared_sources.intersection(parse_hex_id(text, "sources") for text in form.sources)
+        challenge_ids = [parse_hex_id(text, "challenges") for text in form.challenges]
+        attestation_record = attestations.sign_attestation(
+            core, intent, form.context, sources, challenge_ids, form.context_key, form.quoted
         )
         attestations.replace_evidence(
-            core, intent, written, lapsed=intent_submission.has_lapsed_permit(core, intent)
+            core, intent, attestation_record, lapsed=intent_submission.has_lapsed_permit(core, intent)
         )
-        return EvidenceResponse(written.id.hex())
+        return EvidenceResponse(attestation_record.id.hex())
 
     return await at.call_and_respond(record_evidence)

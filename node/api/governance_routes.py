@@ -30,11 +30,11 @@ from comity.node.coalition import epoch_proposals
 from comity.node.intents.deciding.explanations import add_candidate_input_partitions, explain_step
 from comity.node.views.policy_trials import copy_core_with_draft, replay_decisions
 
-trials = create_role_routes("reader")
-proposals = create_role_routes("operator")
+trial_routes = create_role_routes("reader")
+proposal_routes = create_role_routes("operator")
 
 
-@trials.post("/policy-trials/explanations", ExplainResponse)
+@trial_routes.post("/policy-trials/explanations", ExplainResponse)
 async def predict_trial_decision(
     at: CoalitionContextParam, form: StepTrialRequest, tier: Tier | None = None
 ) -> Response:
@@ -43,26 +43,26 @@ async def predict_trial_decision(
     reachable = at.service.get_reachable_members()
 
     def build_explanation() -> ExplainResponse:
-        defaults = get_step_defaults(at.core, at.surroundings.config)
+        defaults = get_step_defaults(at.core, at.dependencies.config)
         core = copy_core_with_draft(at.core, form.draft)
-        return explain_step(core, form.step, defaults, reachable, tier, supposes_inputs=True)
+        return explain_step(core, form.step, defaults, reachable, tier, assume_missing_inputs=True)
 
     return await at.call_and_respond(build_explanation)
 
 
-@trials.post("/policy-trials/decisions", DecisionTrialResponse)
+@trial_routes.post("/policy-trials/decisions", DecisionTrialResponse)
 async def reevaluate_past_decisions(at: CoalitionContextParam, form: DecisionTrialRequest) -> Response:
     """Re-evaluate past decisions under draft policies."""
     return await at.call_and_respond(replay_decisions, at.core, form)
 
 
-@proposals.post("/proposals", EpochProposal)
+@proposal_routes.post("/proposals", EpochProposal)
 async def propose_epoch(at: CoalitionContextParam, form: ProposalRequest) -> Response:
     """Propose the next configuration version (epoch), or submit more signatures for it."""
     return await at.call_and_respond(epoch_proposals.propose_epoch, at.core, form)
 
 
-@proposals.post("/proposals/withdrawals", EpochProposal)
+@proposal_routes.post("/proposals/withdrawals", EpochProposal)
 async def withdraw_proposal(at: CoalitionContextParam, form: ProposalWithdrawalRequest) -> Response:
     """Withdraw a proposed configuration version, or decline another member's proposal."""
     return await at.call_and_respond(
@@ -70,9 +70,9 @@ async def withdraw_proposal(at: CoalitionContextParam, form: ProposalWithdrawalR
     )
 
 
-@proposals.post("/invitations", InvitationResponse)
+@proposal_routes.post("/invitations", InvitationResponse)
 async def open_invitation(at: NodeContextParam, form: InvitationRequest) -> Response:
     """Allow the holder of an invitation code to connect to this node. Used by `comity coalition invite`."""
     return build_json_response(
-        await at.surroundings.invitations.open(parse_record_id(form.key), form.until, form.coalition)
+        await at.dependencies.invitations.open(parse_record_id(form.key), form.until, form.coalition)
     )

@@ -25,23 +25,23 @@ from hypercorn.typing import ConnectionState
 from comity.node.node_dir.address import split_host_port
 from comity.protocol.errors import ConfigError
 
-QUEUE_MAX: Final = 1_024
+LISTEN_BACKLOG: Final = 1_024
 """The number of clients that may wait to be accepted."""
-PROBE_S: Final = 2.0
+PROBE_TIMEOUT_S: Final = 2.0
 KEEP_ALIVE_S: Final = 5
 """How long a connection without a request stays open. A client opens another at no cost. This is also the timeout
 for the head of a request."""
 CONNECTIONS_MAX: Final = 640
 """The number of connections at one time: one for every request that may be open, and some without a request. A
 process can open a thousand files, and peers and the store need some of them."""
-NEWCOMERS_MAX: Final = 32
+WAITING_CONNECTIONS_MAX: Final = 32
 """The number of connections that may wait for a free place. Each is an open file. Further connections are closed at
 once."""
-ANSWER_S: Final = 5.0
+SEND_TIMEOUT_S: Final = 5.0
 """The timeout for one piece of an answer. The client is on this machine. After the timeout its connection is closed."""
-HANDSHAKE_S: Final = 10.0
+HANDSHAKE_TIMEOUT_S: Final = 10.0
 """The timeout of a TLS handshake. A connection without a handshake takes a place."""
-PIECE_BYTES: Final = 65_536
+CHUNK_BYTES: Final = 65_536
 """The size of one piece. A long answer may take long, but an answer that nobody reads may not."""
 
 
@@ -57,7 +57,7 @@ def open_socket(path: Path) -> socket.socket:
         listener.bind(str(path))
         # Before this line the folder protects the socket: only its owner can open the folder.
         path.chmod(0o600)
-        listener.listen(QUEUE_MAX)
+        listener.listen(LISTEN_BACKLOG)
         listener.setblocking(False)
     except OSError as exc:
         listener.close()
@@ -71,7 +71,7 @@ def _remove_stale_socket(path: Path) -> None:
             raise ConfigError(f"{path} exists and is not a socket.")
         return
     probe = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    probe.settimeout(PROBE_S)
+    probe.settimeout(PROBE_TIMEOUT_S)
     try:
         probe.connect(str(path))
     except (ConnectionRefusedError, FileNotFoundError):
@@ -88,19 +88,19 @@ def _remove_stale_socket(path: Path) -> None:
         probe.close()
 
 
-def open_port(where: str, setting: str) -> socket.socket:
+def open_port(address: str, setting: str) -> socket.socket:
     """Listen at a `host:port`. If that fails, a `ConfigError` names the `setting`."""
-    host, port = split_host_port(where)
+    host, port = split_host_port(address)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.socket(family, socket.SOCK_STREAM)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind((host, port))
-        listener.listen(QUEUE_MAX)
+        listener.listen(LISTEN_BACKLOG)
         listener.setblocking(False)
     except OSError as exc:
         listener.close()
-        raise ConfigError(f"{setting}: cannot listen on {where}: {exc.strerror or exc}.") from exc
+        raise ConfigError(f"{setting}: cannot listen on {address}: {exc.strerror or exc}.") from exc
     return listener
 
 
@@ -124,9 +124,9 @@ async def serve(
     *,
     connections_max: int = CONNECTIONS_MAX,
     tls: ssl.SSLContext | None = None,
-    answer_s: float | None = None,
+    send_timeout_s: float | None = None,
 ) -> None:
-    """Serve on a socket that listens, until cancelled. `answer_s` replaces `ANSWER_S`.
+    """Serve on a socket that listens, until cancelled. `answer_s` replaces `SEND_TIMEOUT_S`.
 
     At `connections_max`, a new connection closes the oldest idle one. If none is idle, the new connection waits, and
     each busy connection is closed after its answer.
@@ -136,13 +136,15 @@ async def serve(
     config.errorlog = logging.getLogger("hypercorn.error")
     config.keep_alive_timeout = KEEP_ALIVE_S
     config.include_server_header = False
-    config.ssl_handshake_timeout = HANDSHAKE_S
-    connections = _OpenConnections(connections_max, ANSWER_S if answer_s is None else answer_s)
-    receive = partial(connections.serve_connection, ASGIWrapper(app), config, WorkerContext(None))
+    config.ssl_handshake_timeout = HANDSHAKE_TIMEOUT_S
+    connections = _OpenConnections(
+        connections_max, SEND_TIMEOUT_S if send_timeout_s is None else send_timeout_s
+    )
+    serve_connection = partial(connections.serve_connection, ASGIWrapper(app), config, WorkerContext(None))
     sockets = trio.SocketListener(trio.socket.from_stdlib_socket(listener))
     # With HTTPS nobody waits for the other end to say that it closes.
     acceptor: Any = sockets if tls is None else trio.SSLListener(sockets, tls, https_compatible=True)
-    await trio.serve_listeners(receive, [acceptor])
+    await trio.serve_listeners(serve_connection, [acceptor])
 
 
 class _Connection(TCPServer):
@@ -188,19 +190,19 @@ class _Connection(TCPServer):
         await super().protocol_send(event)
 
     async def _send_in_chunks(self, data: bytes) -> None:
-        whole = memoryview(data)
+        view = memoryview(data)
         async with self.send_lock:
-            for begin in range(0, len(whole), PIECE_BYTES):
+            for offset in range(0, len(view), CHUNK_BYTES):
                 await trio.lowlevel.checkpoint_if_cancelled()
-                taken = False
+                is_sent = False
                 # Shielded, so that a cancellation does not cut a short answer.
-                with trio.move_on_after(self._connections.answer_s, shield=True):
+                with trio.move_on_after(self._connections.send_timeout_s, shield=True):
                     try:
-                        await self.stream.send_all(whole[begin : begin + PIECE_BYTES])
-                        taken = True
+                        await self.stream.send_all(view[offset : offset + CHUNK_BYTES])
+                        is_sent = True
                     except (trio.BrokenResourceError, trio.ClosedResourceError):
                         pass
-                if not taken:
+                if not is_sent:
                     await self.force_close()
                     return
 
@@ -209,23 +211,23 @@ class _OpenConnections:
     """The open connections, the oldest first, and the number that wait for a place."""
 
     def __init__(self, most: int, answer_s: float) -> None:
-        self._most = most
-        self.answer_s = answer_s
+        self._connections_max = most
+        self.send_timeout_s = answer_s
         self._open: dict[_Connection, None] = {}
-        self._left = trio.Event()
-        self._newcomers = 0
+        self._slot_freed = trio.Event()
+        self._waiting_count = 0
 
     async def serve_connection(
         self, app: ASGIWrapper, config: ServerConfig, context: WorkerContext, stream: trio.SocketStream
     ) -> None:
         """Serve one connection to its end, as soon as there is a free place. If too many wait, close it."""
-        if self._newcomers >= NEWCOMERS_MAX:
+        if self._waiting_count >= WAITING_CONNECTIONS_MAX:
             return
-        self._newcomers += 1
+        self._waiting_count += 1
         try:
             await self._wait_for_free_slot()
         finally:
-            self._newcomers -= 1
+            self._waiting_count -= 1
         connection = _Connection(app, config, context, stream, self)
         self._open[connection] = None
         try:
@@ -235,20 +237,20 @@ class _OpenConnections:
 
     def is_oversubscribed(self) -> bool:
         """Whether more connections wait than there are free places."""
-        return self._newcomers > self._most - len(self._open)
+        return self._waiting_count > self._connections_max - len(self._open)
 
     def remove_connection(self, connection: _Connection) -> None:
         self._open.pop(connection, None)
-        self._left.set()
-        self._left = trio.Event()
+        self._slot_freed.set()
+        self._slot_freed = trio.Event()
 
     async def _wait_for_free_slot(self) -> None:
-        while len(self._open) >= self._most:
-            waiting = next((connection for connection in self._open if connection.idle), None)
-            if waiting is None:
-                await self._left.wait()
+        while len(self._open) >= self._connections_max:
+            idle_connection = next((connection for connection in self._open if connection.idle), None)
+            if idle_connection is None:
+                await self._slot_freed.wait()
             else:
-                await waiting.force_close()
+                await idle_connection.force_close()
 
 
 def remove_socket(path: Path) -> None:

@@ -28,9 +28,9 @@ from comity.protocol.exchange.frames import (
 )
 from comity.protocol.serialization.identifiers import get_member_id
 
-ANSWER_S: Final = 20.0
+WRITER_TIMEOUT_S: Final = 20.0
 """The time that a writer gets for one request. It checks each version, and syncs a record."""
-_PASSING: Final = ("permit_expired", "governance_missing", "no_answer")
+_TRANSIENT_ERROR_CODES: Final = ("permit_expired", "governance_missing", "no_answer")
 """A writer may say these while it, or this node, has yet to learn of an epoch."""
 
 routes = create_role_routes("bridge")
@@ -44,7 +44,7 @@ async def get_input_keys(at: NodeContextParam, form: KeysRequest) -> Response:
     await at.authorize_request(
         ReleaseRequest(form.to_check, "") if form.to_check else parse_hex_id(form.intent, "intent")
     )
-    home = at.surroundings.home
+    home = at.dependencies.home
     if form.to_check:
         worker = at.worker.name if at.worker is not None else ""
         return build_json_response(
@@ -52,16 +52,16 @@ async def get_input_keys(at: NodeContextParam, form: KeysRequest) -> Response:
                 [await at.service.call(sealing_keys.release_key_for_check, at.core, home, form, worker)]
             )
         )
-    wanted = await at.service.call(sealing_keys.prepare_input_keys, at.core, home, form)
-    answer = KeysResponse(wanted.wrapped)
-    for core, writer, request in wanted.requests:
-        if writer in answer.waits_for:
+    required_keys = await at.service.call(sealing_keys.prepare_input_keys, at.core, home, form)
+    response = KeysResponse(required_keys.wrapped)
+    for core, writer, request in required_keys.requests:
+        if writer in response.waits_for:
             continue
         if wrapped := await _fetch_keys_from_writer(at.service.get_service_for_core(core), writer, request):
-            answer.wrapped.append(wrapped)
+            response.wrapped.append(wrapped)
         else:
-            answer.waits_for.append(writer)
-    return build_json_response(answer)
+            response.waits_for.append(writer)
+    return build_json_response(response)
 
 
 async def _fetch_keys_from_writer(service: CoalitionService, writer: str, request: KeysRequestFrame) -> bytes:
@@ -74,14 +74,14 @@ async def _fetch_keys_from_writer(service: CoalitionService, writer: str, reques
     for name in sorted(node for node in service.get_connected_nodes() if get_member_id(node) == writer):
         try:
             frame = decode_response(
-                await service.send_peer_request(name, encode_frame(request), ANSWER_S) or b""
+                await service.send_peer_request(name, encode_frame(request), WRITER_TIMEOUT_S) or b""
             )
         except DecodeError:
             continue
         if isinstance(frame, KeysFrame):
             return frame.wrapped
         problem = frame if isinstance(frame, ProblemFrame) else problem
-    if problem.code in _PASSING:
+    if problem.code in _TRANSIENT_ERROR_CODES:
         return b""
     raise RequestRefusedError(
         "key_refused",
@@ -95,7 +95,7 @@ async def check_sealed_versions(at: NodeContextParam, form: SealedVersions) -> R
 
     def is_sealed(version: bytes) -> bool | None:
         core = at.core.coalitions.find_core_with_record(version, at.core)
-        record = core.holdings.get(version, MaterializationRecord)
+        record = core.record_set.get(version, MaterializationRecord)
         if record is None:
             return None
         return record.member == core.identity.member and must_be_sealed(core, record)

@@ -11,7 +11,7 @@ from comity.node.api.context import NodeContextParam, RequestContext, build_json
 from comity.node.api.step_requests import get_step_defaults, prefetch_step_inputs, wait_for_decision
 from comity.node.api.worker_scope import is_within_token_scope
 from comity.node.client.launch_schemas import (
-    RUNS_ASKED_MAX,
+    RUNS_PER_REQUEST_MAX,
     AbandonRunRequest,
     AbandonRunResponse,
     HeldRunStatus,
@@ -24,7 +24,7 @@ from comity.node.client.step_schemas import StepResponse
 from comity.node.core.service import CoalitionService
 from comity.node.derived_state import held_run_lookup
 from comity.node.derived_state.evidence import has_device_evidence
-from comity.node.derived_state.step_responses import UNSETTLED
+from comity.node.derived_state.step_responses import PENDING_OUTCOMES
 from comity.node.intents.runs import held_run_updates, launches
 
 routes = create_role_routes("bridge")
@@ -35,7 +35,7 @@ async def request_launch_decisions(at: NodeContextParam, form: LaunchRequest) ->
     """Request decisions on a run's steps before the run is launched."""
     await at.authorize_request(form)
     launches.validate_launch_size(form)
-    service, core, config, repeats = at.service, at.core, at.surroundings.config, at.repeats
+    service, core, config, repeats = at.service, at.core, at.dependencies.config, at.refused_repeats
     try:
         await prefetch_step_inputs(
             service, *(launches.build_step_request(form, unit) for unit in (*form.steps, *form.later))
@@ -44,17 +44,17 @@ async def request_launch_decisions(at: NodeContextParam, form: LaunchRequest) ->
         if exc.code != "governance_missing":
             raise
     defaults = await service.call(get_step_defaults, core, config)
-    answers = [
+    responses = [
         await service.call(launches.submit_launched_step, core, form, unit, defaults, repeats)
         for unit in form.steps
     ]
-    settled = await _wait_for_decisions(service, answers, min(form.wait_s, config.wait_max_s))
+    settled = await _wait_for_decisions(service, responses, min(form.wait_s, config.wait_max_s))
     decided = await service.call(
         lambda: [
             held_run_updates.adjust_response_for_launch(
-                core, answer, has_device=any(has_device_evidence(c, form.context) for c in core.coalitions)
+                core, response, has_device=any(has_device_evidence(c, form.context) for c in core.coalitions)
             )
-            for answer in settled
+            for response in settled
         ]
     )
     pairs = list(zip(form.steps, decided, strict=True))
@@ -71,9 +71,9 @@ async def request_launch_decisions(at: NodeContextParam, form: LaunchRequest) ->
 @routes.post("/launches/standings", list[HeldRunStatus])
 async def get_run_statuses(at: NodeContextParam, form: RunStatusRequest) -> Response:
     """Get the status of held runs."""
-    if len(form.runs) > RUNS_ASKED_MAX:
+    if len(form.runs) > RUNS_PER_REQUEST_MAX:
         raise RequestRefusedError(
-            "form_invalid", f"The request field `runs` can have at most {RUNS_ASKED_MAX} entries.", 422
+            "form_invalid", f"The request field `runs` can have at most {RUNS_PER_REQUEST_MAX} entries.", 422
         )
     return build_json_response([await at.service.call(_get_run_status, at, run) for run in form.runs])
 
@@ -102,24 +102,24 @@ def _list_held_runs_by_last_poll(at: RequestContext) -> list[str]:
     """The held runs. The first ones may have ended: their queue has not asked about them for the longest time."""
     oldest_first = reversed(held_run_lookup.list_held_runs(at.core))
     runs = (
-        held.run
-        for held in oldest_first
-        if at.worker is None or is_within_token_scope(at.core, at.worker, held)
+        held_run.run
+        for held_run in oldest_first
+        if at.worker is None or is_within_token_scope(at.core, at.worker, held_run)
     )
-    return list(islice(runs, RUNS_ASKED_MAX))
+    return list(islice(runs, RUNS_PER_REQUEST_MAX))
 
 
 async def _wait_for_decisions(
-    service: CoalitionService, answers: list[StepResponse], wait_s: float
+    service: CoalitionService, responses: list[StepResponse], wait_s: float
 ) -> list[StepResponse]:
     """The same answers, after each is decided or the time is over."""
-    decided = list(answers)
+    decided = list(responses)
 
     async def await_one_decision(index: int, intent: bytes) -> None:
         decided[index] = await wait_for_decision(service, intent, wait_s)
 
     async with trio.open_nursery() as nursery:
-        for index, answer in enumerate(answers):
-            if answer.intent and answer.outcome in UNSETTLED:
-                nursery.start_soon(await_one_decision, index, bytes.fromhex(answer.intent))
+        for index, response in enumerate(responses):
+            if response.intent and response.outcome in PENDING_OUTCOMES:
+                nursery.start_soon(await_one_decision, index, bytes.fromhex(response.intent))
     return decided

@@ -17,7 +17,7 @@ from comity.node.api.http_server import open_port, serve
 from comity.node.client.problems import ErrorResponse
 from comity.node.telemetry.metrics_at_scrape import MetricsExporter
 
-PATH: Final = "/metrics"
+METRICS_PATH: Final = "/metrics"
 CONNECTIONS_MAX: Final = 16
 """The number of connections: a few scrapers with one or two each."""
 
@@ -26,7 +26,7 @@ class MetricsApp:
     """An application that answers `GET /metrics` and nothing else."""
 
     def __init__(self, facts: MetricsExporter) -> None:
-        self._facts = facts
+        self._metrics_collector = facts
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         del receive
@@ -40,16 +40,16 @@ class MetricsApp:
             await send_problem_response(
                 send, 403, ErrorResponse("host_wrong", "Use a loopback address to request metrics.")
             )
-        elif scope["path"] != PATH:
+        elif scope["path"] != METRICS_PATH:
             await send_problem_response(
-                send, 404, ErrorResponse("not_found", f"Metrics are served at {PATH}.")
+                send, 404, ErrorResponse("not_found", f"Metrics are served at {METRICS_PATH}.")
             )
         elif scope["method"] not in ("GET", "HEAD"):
             await send_problem_response(
                 send, 405, ErrorResponse("method_not_allowed", "Metrics support only GET and HEAD requests.")
             )
         else:
-            body = await self._facts.render_metrics()
+            body = await self._metrics_collector.render_metrics()
             headers = [
                 (b"content-type", CONTENT_TYPE_LATEST.encode()),
                 (b"content-length", str(len(body)).encode()),
@@ -70,9 +70,9 @@ def is_loopback_host(host: str) -> bool:
 
 
 async def serve_metrics(
-    facts: MetricsExporter, where: str, *, task_status: trio.TaskStatus[tuple[str, int]]
+    metrics_collector: MetricsExporter, address: str, *, task_status: trio.TaskStatus[tuple[str, int]]
 ) -> None:
     """Serve on a loopback port until cancelled. The task status is the address. Raises as `open_port`."""
-    with open_port(where, "metrics_listen") as listener:
+    with open_port(address, "metrics_listen") as listener:
         task_status.started(listener.getsockname()[:2])
-        await serve(MetricsApp(facts), listener, connections_max=CONNECTIONS_MAX)
+        await serve(MetricsApp(metrics_collector), listener, connections_max=CONNECTIONS_MAX)

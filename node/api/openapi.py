@@ -20,8 +20,8 @@ import msgspec
 
 from comity.node.api.access import BODY_BYTES_MAX
 from comity.node.api.operations import BodyContent, HandlerParameters, Operation
-from comity.node.client.coalition_choice import COALITION
-from comity.node.client.list_filters import LEFT_OUT, NEXT
+from comity.node.client.coalition_choice import COALITION_HEADER
+from comity.node.client.list_filters import NEXT_PAGE_HEADER, REMAINING_COUNT_HEADER
 from comity.node.client.problems import ErrorResponse
 from comity.node.client.published_names import OPERATION_NAMES, publish_references, publish_schemas
 
@@ -32,13 +32,13 @@ CONVENTIONS: Final = f"""\
 - IDs and digests are lowercase hexadecimal, and records are base64-encoded.
 - Request bodies are limited to {BODY_BYTES_MAX:,} bytes.
 - Errors have a stable `code` and a human-readable `message`.
-- If the node is in more than one coalition, set the `{COALITION}` header to a coalition's ID or percent-encoded name.
+- If the node is in more than one coalition, set the `{COALITION_HEADER}` header to a coalition's ID or percent-encoded name.
   Requests from steps do not need this header. Ambiguous requests fail with `coalition_missing`.
-- Lists are paginated. If there are more entries, pass the value of the `{NEXT}` header as `before` to get the next
-  page. `{LEFT_OUT}` contains the number of remaining entries if the node counted them; 10001 means more than 10,000.
+- Lists are paginated. If there are more entries, pass the value of the `{NEXT_PAGE_HEADER}` header as `before` to get the next
+  page. `{REMAINING_COUNT_HEADER}` contains the number of remaining entries if the node counted them; 10001 means more than 10,000.
 """
 """The description of the whole API, in Markdown."""
-ROLES_SAID: Final[Mapping[str, str]] = {
+ROLE_DESCRIPTIONS: Final[Mapping[str, str]] = {
     "agent": (
         "For `comity mcp`. Use a token from `comity worker issue --agent`, or the token in `tokens/bridge`."
     ),
@@ -58,23 +58,23 @@ _SCHEMAS: Final = "#/components/schemas/"
 def build_openapi_document(info: Mapping[str, str], operations: Iterable[Operation]) -> dict[str, Any]:
     """The OpenAPI document of some operations. `info` has the title and the version."""
     paths: dict[str, dict[str, Any]] = {}
-    forms: list[type] = []
-    answers: set[type] = set()
+    request_types: list[type] = []
+    response_types: set[type] = set()
     for operation in operations:
         path = operation.route.path_format
         paths.setdefault(path, {})[operation.method.lower()] = _build_operation_entry(
-            operation, path, answers
+            operation, path, response_types
         )
-        if operation.parameters.form is not None:
-            forms.append(operation.parameters.form[1])
-    schemas = build_json_schemas(forms) | build_json_schemas(
-        sorted(answers.difference(forms), key=lambda kind: kind.__name__)
+        if operation.parameters.body_parameter is not None:
+            request_types.append(operation.parameters.body_parameter[1])
+    schemas = build_json_schemas(request_types) | build_json_schemas(
+        sorted(response_types.difference(request_types), key=lambda kind: kind.__name__)
     )
     _add_field_descriptions(schemas)
     return {
         "openapi": "3.1.0",
         "info": info,
-        "tags": [{"name": name, "description": text} for name, text in ROLES_SAID.items()],
+        "tags": [{"name": name, "description": text} for name, text in ROLE_DESCRIPTIONS.items()],
         "security": [{_SCHEME: []}],
         "paths": publish_references(paths),
         "components": {
@@ -84,12 +84,12 @@ def build_openapi_document(info: Mapping[str, str], operations: Iterable[Operati
     }
 
 
-def _build_operation_entry(operation: Operation, path: str, answers: set[type]) -> dict[str, Any]:
+def _build_operation_entry(operation: Operation, path: str, response_types: set[type]) -> dict[str, Any]:
     """Describe an operation, and add the types that its responses name to `answers`."""
-    responses = {200: _build_content_entry(operation.answers_with, answers)}
+    responses = {200: _build_content_entry(operation.response_type, response_types)}
     if operation.headers:
         responses[200]["headers"] = operation.headers
-    responses |= dict.fromkeys(_PROBLEM_STATUSES, _build_content_entry(ErrorResponse, answers))
+    responses |= dict.fromkeys(_PROBLEM_STATUSES, _build_content_entry(ErrorResponse, response_types))
     prefix = OPERATION_NAMES.get(f"{operation.method} {path}", operation.function.__name__)
     name = re.sub(r"\W", "_", f"{prefix}{path}")
     entry: dict[str, Any] = {
@@ -103,41 +103,44 @@ def _build_operation_entry(operation: Operation, path: str, answers: set[type]) 
     }
     if parameters := [*_iter_parameter_entries(operation.parameters)]:
         entry["parameters"] = parameters
-    if operation.parameters.form is not None:
-        entry["requestBody"] = {"required": True, **_build_content_entry(operation.parameters.form[1], set())}
+    if operation.parameters.body_parameter is not None:
+        entry["requestBody"] = {
+            "required": True,
+            **_build_content_entry(operation.parameters.body_parameter[1], set()),
+        }
     return entry
 
 
-def _build_content_entry(kind: Any, named: set[type]) -> dict[str, Any]:
+def _build_content_entry(kind: Any, referenced_types: set[type]) -> dict[str, Any]:
     content = (
         kind
         if isinstance(kind, BodyContent)
-        else BodyContent("application/json", _build_type_schema(kind, named))
+        else BodyContent("application/json", _build_type_schema(kind, referenced_types))
     )
     return {"content": {content.media_type: {"schema": content.schema} if content.schema else {}}}
 
 
-def _build_type_schema(kind: Any, named: set[type]) -> dict[str, Any]:
+def _build_type_schema(kind: Any, referenced_types: set[type]) -> dict[str, Any]:
     """The schema of a type, which only refers to forms and answers. These are added to `named`."""
-    parts = [_build_type_schema(part, named) for part in get_args(kind)]
+    parts = [_build_type_schema(part, referenced_types) for part in get_args(kind)]
     if get_origin(kind) is list:
         return {"type": "array", "items": parts[0]}
     if parts:
         return {"anyOf": parts}
     if kind is str:
         return {"type": "string"}
-    named.add(kind)
+    referenced_types.add(kind)
     return {"$ref": f"{_SCHEMAS}{kind.__name__}"}
 
 
 def _iter_parameter_entries(parameters: HandlerParameters) -> Iterable[dict[str, Any]]:
-    for place, form in (("path", parameters.path), ("query", parameters.query)):
-        (schema,) = build_json_schemas([form]).values()
+    for location, struct_type in (("path", parameters.path), ("query", parameters.query)):
+        (schema,) = build_json_schemas([struct_type]).values()
         for name, value in schema["properties"].items():
             description = {"description": value.pop("description")} if "description" in value else {}
             required = name in schema["required"]
-            yield {"name": name, "in": place, "required": required, "schema": value, **description}
-    for nested in parameters.made.values():
+            yield {"name": name, "in": location, "required": required, "schema": value, **description}
+    for nested in parameters.resolved_parameters.values():
         yield from _iter_parameter_entries(nested)
 
 
@@ -159,18 +162,18 @@ def read_field_descriptions() -> Mapping[str, Mapping[str, str]]:
     """By form or answer: the words for each field. It is empty if only compiled files are installed."""
     sources = (file for file in files("comity.node.client").iterdir() if file.name.endswith(".py"))
     statements = (statement for file in sources for statement in ast.parse(file.read_bytes()).body)
-    forms = {form.name: form for form in statements if isinstance(form, ast.ClassDef)}
-    return {name: _extract_field_docstrings(form, forms) for name, form in forms.items()}
+    classes = {class_def.name: class_def for class_def in statements if isinstance(class_def, ast.ClassDef)}
+    return {name: _extract_field_docstrings(class_def, classes) for name, class_def in classes.items()}
 
 
-def _extract_field_docstrings(form: ast.ClassDef, forms: Mapping[str, ast.ClassDef]) -> dict[str, str]:
+def _extract_field_docstrings(class_def: ast.ClassDef, classes: Mapping[str, ast.ClassDef]) -> dict[str, str]:
     """Fields of base classes come first."""
     by_field: dict[str, str] = {}
-    for base in map(ast.unparse, form.bases):
-        if base in forms:
-            by_field |= _extract_field_docstrings(forms[base], forms)
-    for stated, after in pairwise(form.body):
-        match stated, after:
+    for base in map(ast.unparse, class_def.bases):
+        if base in classes:
+            by_field |= _extract_field_docstrings(classes[base], classes)
+    for statement, next_statement in pairwise(class_def.body):
+        match statement, next_statement:
             case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
                 by_field[name] = inspect.cleandoc(text)
             case _:

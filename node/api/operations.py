@@ -42,7 +42,7 @@ _IS_JSON: Final = re.compile(r"application/(?:[\w.+-]+\+)?json *(?:;.*)?", re.IG
 class FromRequest:
     """Marks a parameter that a function makes from the request."""
 
-    by: Function
+    resolver: Function
 
 
 class BodyContent(NamedTuple):
@@ -57,23 +57,27 @@ class HandlerParameters:
 
     def __init__(self, function: Function, in_path: Iterable[str]) -> None:
         self._function = function
-        self._whole: list[str] = []
-        self.made: dict[str, HandlerParameters] = {}
-        self.form: tuple[str, type] | None = None
+        self._request_parameter_names: list[str] = []
+        self.resolved_parameters: dict[str, HandlerParameters] = {}
+        self.body_parameter: tuple[str, type] | None = None
         path: list[tuple[str, Any]] = []
         query: list[tuple[str, Any] | tuple[str, Any, Any]] = []
         hints = get_type_hints(function, include_extras=True)
         for name, parameter in inspect.signature(function).parameters.items():
             hint: Any = hints[name]
-            markers = [note for note in getattr(hint, "__metadata__", ()) if isinstance(note, FromRequest)]
+            markers = [
+                annotation
+                for annotation in getattr(hint, "__metadata__", ())
+                if isinstance(annotation, FromRequest)
+            ]
             if markers:
-                self.made[name] = HandlerParameters(markers[0].by, in_path)
+                self.resolved_parameters[name] = HandlerParameters(markers[0].resolver, in_path)
             elif hint is Request:
-                self._whole.append(name)
+                self._request_parameter_names.append(name)
             elif name in in_path:
                 path.append((name, hint))
             elif is_dataclass(hint):
-                self.form = name, cast("type", hint)
+                self.body_parameter = name, cast("type", hint)
             elif parameter.default is parameter.empty:
                 query.append((name, hint))
             else:
@@ -83,31 +87,31 @@ class HandlerParameters:
 
     async def call_handler(self, request: Request) -> Any:
         """Call the function for a request. Values that do not fit its annotations are refused with `form_invalid`."""
-        arguments = dict.fromkeys(self._whole, request)
-        for name, nested in self.made.items():
+        arguments = dict.fromkeys(self._request_parameter_names, request)
+        for name, nested in self.resolved_parameters.items():
             arguments[name] = await nested.call_handler(request)
         arguments |= msgspec.structs.asdict(_convert_or_refuse(request.path_params, self.path))
         arguments |= msgspec.structs.asdict(_convert_or_refuse(dict(request.query_params), self.query))
-        if self.form is not None:
-            name, kind = self.form
-            arguments[name] = await _parse_json_body(request, kind)
+        if self.body_parameter is not None:
+            name, target_type = self.body_parameter
+            arguments[name] = await _parse_json_body(request, target_type)
         return await self._function(**arguments)
 
 
-def _convert_or_refuse(values: Mapping[str, Any], kind: type[Any]) -> Any:
+def _convert_or_refuse(values: Mapping[str, Any], target_type: type[Any]) -> Any:
     try:
-        return msgspec.convert(values, kind, strict=False)
+        return msgspec.convert(values, target_type, strict=False)
     except msgspec.ValidationError as exc:
         raise RequestRefusedError("form_invalid", describe_validation_error(exc, values), 422) from exc
 
 
-async def _parse_json_body(request: Request, kind: type[Any]) -> Any:
+async def _parse_json_body(request: Request, target_type: type[Any]) -> Any:
     if not _IS_JSON.fullmatch(request.headers.get("content-type", "")):
         hint = "Send the header `Content-Type: application/json`."
         raise RequestRefusedError("form_invalid", "The request's content type is not JSON.", 422, hint)
     body = await request.body()
     try:
-        return msgspec.json.decode(body, type=kind, strict=False)
+        return msgspec.json.decode(body, type=target_type, strict=False)
     except msgspec.ValidationError as exc:
         raise RequestRefusedError(
             "form_invalid", describe_validation_error(exc, _decode_untyped_body(body)), 422
@@ -131,7 +135,7 @@ class Operation:
 
     Attributes:
         check: refuses requests before their parameters are read.
-        answers_with: the type of the answer in JSON, or another `Content`. It is for the OpenAPI document, as are the
+        answers_with: the type of the answer in JSON, or another `BodyContent`. It is for the OpenAPI document, as are the
             answer's `headers` and `tag`, which names a role.
     """
 
@@ -139,7 +143,7 @@ class Operation:
     path: str
     function: Function
     check: Callable[[Request], None] | None = None
-    answers_with: object = None
+    response_type: object = None
     headers: object = None
     tag: str = ""
 
@@ -157,8 +161,8 @@ class Operation:
     async def handle_request(self, request: Request) -> Response:
         if self.check is not None:
             self.check(request)
-        answered: Response = await self.parameters.call_handler(request)
-        return answered
+        response: Response = await self.parameters.call_handler(request)
+        return response
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,20 +172,20 @@ class OperationGroup:
     prefix: str = ""
     check: Callable[[Request], None] | None = None
     tag: str = ""
-    listed: list[Operation] = field(default_factory=list[Operation])
+    operations: list[Operation] = field(default_factory=list[Operation])
 
     def get(
-        self, path: str, answers_with: object = None, headers: object = None
+        self, path: str, response_type: object = None, headers: object = None
     ) -> Callable[[FunctionT], FunctionT]:
-        return partial(self._add_operation, "GET", path, answers_with, headers)
+        return partial(self._add_operation, "GET", path, response_type, headers)
 
-    def post(self, path: str, answers_with: object = None) -> Callable[[FunctionT], FunctionT]:
-        return partial(self._add_operation, "POST", path, answers_with, None)
+    def post(self, path: str, response_type: object = None) -> Callable[[FunctionT], FunctionT]:
+        return partial(self._add_operation, "POST", path, response_type, None)
 
     def _add_operation(
-        self, method: str, path: str, answers_with: object, headers: object, function: FunctionT
+        self, method: str, path: str, response_type: object, headers: object, function: FunctionT
     ) -> FunctionT:
-        self.listed.append(
-            Operation(method, self.prefix + path, function, self.check, answers_with, headers, self.tag)
+        self.operations.append(
+            Operation(method, self.prefix + path, function, self.check, response_type, headers, self.tag)
         )
         return function

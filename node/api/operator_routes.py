@@ -19,7 +19,7 @@ from comity.node.api.context import (
     parse_record_id,
 )
 from comity.node.api.request_coalition import find_cores_with_subject
-from comity.node.client.coalition_choice import COALITION
+from comity.node.client.coalition_choice import COALITION_HEADER
 from comity.node.client.governance_responses import SubmitRecordResponse
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.result_preview_schemas import ResultPreviewRequest, ResultPreviewSection
@@ -72,15 +72,15 @@ async def _select_record_coalition(at: RequestContext, data: bytes) -> RequestCo
 @routes.post("/looks", list[ResultPreviewSection])
 async def preview_result_rows(at: CoalitionContextParam, form: ResultPreviewRequest) -> Response:
     """Show a result's rows to a person who can approve it, and record the preview."""
-    answer = build_json_response(await preview_result(at.service, at.surroundings.runners, form))
-    answer.headers["cache-control"] = "no-store"
-    return answer
+    response = build_json_response(await preview_result(at.service, at.dependencies.runners, form))
+    response.headers["cache-control"] = "no-store"
+    return response
 
 
 @routes.get("/withheld", WithheldPage)
 async def list_withheld_rows(at: CoalitionContextParam, asset: str = "", skip: Unsigned = 0) -> Response:
     """List the rows that obligations removed from your organization's tables, with their values."""
-    days = at.surroundings.config.withheld_days
+    days = at.dependencies.config.withheld_days
     return await at.call_and_respond(get_withheld_values_page, at.core, days, asset, skip)
 
 
@@ -95,9 +95,13 @@ async def withdraw_intent(at: NodeContextParam, form: WithdrawalRequest) -> Resp
 async def publish_verification(at: NodeContextParam, form: VerificationRequest, request: Request) -> Response:
     """Publish your organization's verification result for a version."""
     # If a version fails in one coalition, the node says so in the others. Partners learn why only in their own.
-    knowing = await at.service.call(find_cores_with_subject, at.core, form.name) if at.service.beside else []
-    if form.outcome == "failed" and knowing and COALITION not in request.headers:
-        at = at.with_core(min(knowing, key=lambda core: not core.is_sole_member))
+    matching_cores = (
+        await at.service.call(find_cores_with_subject, at.core, form.name)
+        if at.service.other_services
+        else []
+    )
+    if form.outcome == "failed" and matching_cores and COALITION_HEADER not in request.headers:
+        at = at.with_core(min(matching_cores, key=lambda core: not core.is_sole_member))
     else:
         at = await at.select_request_coalition(request, form.name)
     return await at.call_and_respond(verifications.record_verification, at.core, form)

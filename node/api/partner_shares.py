@@ -30,31 +30,33 @@ from comity.protocol.serialization.body_decoding import try_decode_record
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import PRODUCTION, get_member_id
 
-PAGE_S: Final = 3.0
+PAGE_TIMEOUT_S: Final = 3.0
 PAGES_MAX: Final = 64
 """Pages that are read of one node."""
 ASSETS_MAX: Final = PARTNER_SLOTS_MAX
 """Assets of one node that are remembered as shared at a time. No more of its versions are listed."""
-REFRESH_S: Final = 20.0
+REFRESH_TIMEOUT_S: Final = 20.0
 """The total time that partners get to respond, which is below the client's timeout. The next listing continues."""
 
 
 async def list_partner_assets(at: RequestContext, *, out_of_date: bool, complete: bool) -> list[PartnerAsset]:
     """Refresh what the connected partners share, and list their newest versions with the terms of their shares."""
-    listed: list[tuple[CoalitionService, SharedPartition]] = []
-    with trio.move_on_after(REFRESH_S):
+    shared_slots: list[tuple[CoalitionService, SharedPartition]] = []
+    with trio.move_on_after(REFRESH_TIMEOUT_S):
         async with trio.open_nursery() as nursery:
-            for context in {**at.surroundings.desks, at.core.coalition: at}.values():
+            for context in {**at.dependencies.coalition_contexts, at.core.coalition: at}.values():
                 nursery.start_soon(fetch_latest_partner_versions, context.service)
                 for node in sorted(context.service.get_connected_nodes()):
-                    nursery.start_soon(_refresh_node_shares, context, node, listed)
-    home = at.surroundings.home
-    shared = await at.service.call(update_partner_shared_assets, home, {slot.asset for _, slot in listed})
+                    nursery.start_soon(_refresh_node_shares, context, node, shared_slots)
+    home = at.dependencies.home
+    shared = await at.service.call(
+        update_partner_shared_assets, home, {slot.asset for _, slot in shared_slots}
+    )
     rows = await at.service.call(list_partner_assets_with_cache, at.core, home)
     truncated: set[str] = set()
     for service in at.service.list_all_services():
         unfetched = await _find_unfetched_partitions(
-            service, [slot for source, slot in listed if source is service]
+            service, [slot for source, slot in shared_slots if source is service]
         )
         truncated.update(slot.asset for slot in unfetched)
     by_asset = index_share_terms(service.core.partner_shares for service in at.service.list_all_services())
@@ -76,27 +78,27 @@ async def list_partner_assets(at: RequestContext, *, out_of_date: bool, complete
 
 
 async def _refresh_node_shares(
-    at: RequestContext, node: str, listed: list[tuple[CoalitionService, SharedPartition]]
+    at: RequestContext, node: str, shared_slots: list[tuple[CoalitionService, SharedPartition]]
 ) -> None:
     """Add a node's shared partitions to `listed`, and fetch its terms and the versions that are new here."""
     service = at.service
     slots = await _fetch_shared_partitions(service, node)
     assets = set(sorted({slot.asset for slot in slots})[:ASSETS_MAX])
-    listed += [(service, slot) for slot in slots if slot.asset in assets]
-    with trio.move_on_after(PAGE_S):
-        await at.surroundings.sharing.partner_terms.refresh(service, at.surroundings.home, node)
+    shared_slots += [(service, slot) for slot in slots if slot.asset in assets]
+    with trio.move_on_after(PAGE_TIMEOUT_S):
+        await at.dependencies.sharing.partner_terms.refresh(service, at.dependencies.home, node)
     new = reversed(await _find_unfetched_partitions(service, slots))
-    wanted = [InputPartition(slot.asset, slot.partition, PRODUCTION, known=False) for slot in new]
-    await fetch_latest_versions(service, wanted[:PARTNER_SLOTS_MAX])
+    slots_to_fetch = [InputPartition(slot.asset, slot.partition, PRODUCTION, known=False) for slot in new]
+    await fetch_latest_versions(service, slots_to_fetch[:PARTNER_SLOTS_MAX])
 
 
 async def _find_unfetched_partitions(
     service: CoalitionService, slots: list[SharedPartition]
 ) -> list[SharedPartition]:
-    held = await service.call(
+    stored_ids = await service.call(
         _filter_fully_stored_records, service.core, [slot.record for slot in slots if slot.record]
     )
-    return [slot for slot in slots if slot.record is not None and slot.record not in held]
+    return [slot for slot in slots if slot.record is not None and slot.record not in stored_ids]
 
 
 def _filter_fully_stored_records(core: CoalitionCore, ids: list[bytes]) -> set[bytes]:
@@ -104,9 +106,11 @@ def _filter_fully_stored_records(core: CoalitionCore, ids: list[bytes]) -> set[b
     records = [record for record in core.store.get(ids) if not _is_missing_from_latest_versions(core, record)]
     versions = {record.id: record.header.subject for record in records if record.header.kind == "observation"}
     copied = core.store.get([version for subject in versions.values() for version in subject])
-    held = {record.id for record in copied if not _is_missing_from_latest_versions(core, record)}
+    stored_ids = {record.id for record in copied if not _is_missing_from_latest_versions(core, record)}
     return {
-        record.id for record in records if all(version in held for version in versions.get(record.id, ()))
+        record.id
+        for record in records
+        if all(version in stored_ids for version in versions.get(record.id, ()))
     }
 
 
@@ -125,7 +129,7 @@ async def _fetch_shared_partitions(service: CoalitionService, name: str) -> list
     for _ in range(PAGES_MAX):
         request = encode_frame(SharesRequestFrame(slots[-1] if slots else None))
         try:
-            page = decode_response(await service.send_peer_request(name, request, PAGE_S) or b"")
+            page = decode_response(await service.send_peer_request(name, request, PAGE_TIMEOUT_S) or b"")
         except DecodeError:
             break
         if not isinstance(page, SharesFrame):
@@ -133,5 +137,5 @@ async def _fetch_shared_partitions(service: CoalitionService, name: str) -> list
         slots += page.slots
         if len(page.slots) < SHARED_SLOTS_MAX:
             break
-    epoch = await service.call(lambda: service.core.holdings.epoch)
+    epoch = await service.call(lambda: service.core.record_set.epoch)
     return [slot for slot in slots if epoch.find_asset_writer(slot.asset) == get_member_id(name)]

@@ -61,8 +61,8 @@ class ShareTermsFetcher:
         # Without the lock, a late response could overwrite a newer one.
         async with self._locks[peer]:
             version = service.core.node_versions.get(node, "")
-            known = service.core.partner_shares.by_node.get(node, PartnerListing())
-            listing = await _fetch_listing(service, node, known)
+            known_listing = service.core.partner_shares.by_node.get(node, PartnerListing())
+            listing = await _fetch_listing(service, node, known_listing)
             if listing is None:
                 return False
             try:
@@ -95,14 +95,16 @@ class ShareTermsFetcher:
 
 
 async def _fetch_listing(
-    service: CoalitionService, node: str, known: PartnerListing
+    service: CoalitionService, node: str, known_listing: PartnerListing
 ) -> PartnerListing | None:
     """Return a node's complete listing, or None if it does not respond. Older releases have an empty listing."""
     terms: list[ShareTerms] = []
     revision = None
     for _ in range(PAGES_MAX):
         after = SharedPartition(terms[-1].asset) if terms else None
-        request = SharesRequestFrame(after, wants_terms=True, revision=None if terms else known.revision)
+        request = SharesRequestFrame(
+            after, wants_terms=True, revision=None if terms else known_listing.revision
+        )
         try:
             page = decode_response(
                 await service.send_peer_request(node, encode_frame(request), PAGE_TIMEOUT_S) or b""
@@ -113,8 +115,8 @@ async def _fetch_listing(
             page = SharesFrame()
         if not isinstance(page, SharesFrame):
             return None
-        if not terms and page.revision == known.revision:
-            return known
+        if not terms and page.revision == known_listing.revision:
+            return known_listing
         # If the terms change between two pages, the first page's revision causes another refresh.
         revision = revision or page.revision
         terms += page.terms
@@ -125,19 +127,19 @@ async def _fetch_listing(
 
 def _store_listing(core: CoalitionCore, home: NodeDirectory, node: str, listing: PartnerListing) -> None:
     """Save a listing. An asset that is no longer listed keeps its restriction, because its writer may have lost it."""
-    known, restores = core.partner_shares.by_node.get(node), len(core.restored.read())
-    if listing is known and listing.restores == restores:
+    known_listing, restores = core.partner_shares.by_node.get(node), len(core.restore_state.read_restores())
+    if listing is known_listing and listing.restores == restores:
         return
     by_asset = {
         terms.asset: msgspec.structs.replace(terms, is_shared=False, recipients=())
-        for terms in (known.terms if known is not None else ())
+        for terms in (known_listing.terms if known_listing is not None else ())
     }
     for terms in listing.terms:
-        if core.holdings.epoch.find_asset_writer(terms.asset) != get_member_id(node):
+        if core.record_set.epoch.find_asset_writer(terms.asset) != get_member_id(node):
             continue
         # The reader's asset graph keeps its partitions after a share stops.
-        described = terms if terms.is_shared else by_asset.get(terms.asset, terms)
-        by_asset[terms.asset] = msgspec.structs.replace(terms, partitioning=described.partitioning)
+        partitioning_source = terms if terms.is_shared else by_asset.get(terms.asset, terms)
+        by_asset[terms.asset] = msgspec.structs.replace(terms, partitioning=partitioning_source.partitioning)
     merged = PartnerListing(listing.revision, list(by_asset.values()), restores)
     shares = replace(core.partner_shares, by_node={**core.partner_shares.by_node, node: merged})
     write_partner_shares(home, shares)

@@ -20,7 +20,7 @@ from comity.node.api.context import (
     run_generator_incrementally,
 )
 from comity.node.api.step_requests import get_step_defaults
-from comity.node.client.coalition_choice import COALITION, UNDECIDED
+from comity.node.client.coalition_choice import AMBIGUOUS_COALITION_CODE, COALITION_HEADER
 from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.client.pool_schemas import (
     CollectRequest,
@@ -45,14 +45,14 @@ operator_routes = create_role_routes("operator")
 
 
 async def _select_requested_cores(at: RequestContext, request: Request) -> list[CoalitionCore]:
-    if request.headers.get(COALITION):
+    if request.headers.get(COALITION_HEADER):
         return [(await at.select_request_coalition(request)).core]
-    await at.surroundings.open_joined()
+    await at.dependencies.open_joined_coalitions()
     return await at.service.call(at.core.coalitions.list_active_cores)
 
 
 async def _select_table_coalition(
-    at: RequestContext, request: Request, table: str, *, or_offer: bool = False
+    at: RequestContext, request: Request, table: str, *, prefer_own_offer: bool = False
 ) -> RequestContext:
     """The same request, in the only coalition whose policy describes a table.
 
@@ -60,29 +60,29 @@ async def _select_table_coalition(
     """
 
     def find_core_with_table(cores: list[CoalitionCore]) -> CoalitionCore:
-        holders = [core for core in cores if table in get_current_pool_tables(core.holdings)]
-        if or_offer:
+        matching_cores = [core for core in cores if table in get_current_pool_tables(core.record_set)]
+        if prefer_own_offer:
             offering = [
-                core for core in cores if core.identity.member in get_latest_offers(core.holdings, table)
+                core for core in cores if core.identity.member in get_latest_offers(core.record_set, table)
             ]
-            holders = offering or holders
-        if len(holders) > 1:
-            names = " and ".join(core.name for core in holders)
+            matching_cores = offering or matching_cores
+        if len(matching_cores) > 1:
+            names = " and ".join(core.name for core in matching_cores)
             raise RequestRefusedError(
-                UNDECIDED,
+                AMBIGUOUS_COALITION_CODE,
                 f"The table {table} is defined in more than one coalition: {names}.",
                 409,
                 "Choose a coalition with --coalition.",
             )
-        if not holders:
-            known = sorted(name for core in cores for name in get_current_pool_tables(core.holdings))
+        if not matching_cores:
+            table_names = sorted(name for core in cores for name in get_current_pool_tables(core.record_set))
             hint = "The members must add it to their policy as a [[tables]] entry."
-            if known:
-                hint = f"Available tables: {format_truncated_list(known)}"
+            if table_names:
+                hint = f"Available tables: {format_truncated_list(table_names)}"
             raise RequestRefusedError(
                 "not_found", f"No active policy defines a table named {table!r:.80}.", 404, hint
             )
-        return holders[0]
+        return matching_cores[0]
 
     return at.with_core(
         await at.service.call(find_core_with_table, await _select_requested_cores(at, request))
@@ -102,7 +102,7 @@ async def list_offered_tables(at: NodeContextParam, request: Request) -> Respons
 async def create_pooled_query(at: NodeContextParam, form: PooledQueryRequest, request: Request) -> Response:
     """Sign a pooled query for the sites. Each site compiles the SQL itself."""
     await at.authorize_request(form)
-    core, config = (await _select_table_coalition(at, request, form.table)).core, at.surroundings.config
+    core, config = (await _select_table_coalition(at, request, form.table)).core, at.dependencies.config
     return await at.call_and_respond(
         lambda: listings.build_query_entry(
             core, requester.submit_query(core, form, get_step_defaults(core, config))
@@ -118,12 +118,12 @@ async def request_site_response(at: NodeContextParam, form: CollectRequest) -> R
             at.core.coalitions.find_core_with_record, parse_record_id(form.question), at.core
         )
     )
-    question = await at.service.call(requester.require_own_query, at.core, form.question)
-    await at.authorize_request(PooledQueryRequest(question.body.table, question.body.sql))
+    pooled_query = await at.service.call(requester.require_own_query, at.core, form.question)
+    await at.authorize_request(PooledQueryRequest(pooled_query.body.table, pooled_query.body.sql))
     if form.intent:
         await at.authorize_request(parse_record_id(form.intent))
     return build_json_response(
-        await requester.fetch_site_response(at.service, at.surroundings.site, question, form)
+        await requester.fetch_site_response(at.service, at.dependencies.site, pooled_query, form)
     )
 
 
@@ -131,7 +131,7 @@ async def request_site_response(at: NodeContextParam, form: CollectRequest) -> R
 async def store_pooled_result(at: NodeContextParam, form: PooledResultRequest) -> Response:
     """Store the result of a pooled query, and get the records for its proof."""
     await at.authorize_request(ReleaseRequest(form.version, ""))
-    core, version = await at.service.call(requester.save_pooled_result, at.core, at.surroundings.home, form)
+    core, version = await at.service.call(requester.save_pooled_result, at.core, at.dependencies.home, form)
     if not form.with_bundle:
         return build_json_response(PooledResultResponse())
     await fetch_lineage(at.with_core(core).service, version.id.hex())
@@ -144,25 +144,27 @@ async def store_pooled_result(at: NodeContextParam, form: PooledResultRequest) -
 async def offer_table(at: NodeContextParam, form: OfferRequest, request: Request) -> Response:
     """Offer a table for pooled queries, if it matches the table definition."""
     at = await _select_table_coalition(at, request, form.table)
-    return build_json_response(await at.surroundings.site.create_offer(at.service, form))
+    return build_json_response(await at.dependencies.site.create_offer(at.service, form))
 
 
 @operator_routes.post("/offer-changes", OwnOffer)
 async def update_offer(at: NodeContextParam, form: OfferChangeRequest, request: Request) -> Response:
     """Withdraw an offer, or accept the loss of its response history."""
-    at = await _select_table_coalition(at, request, form.table, or_offer=True)
-    return build_json_response(await at.surroundings.site.update_offer(at.service, form))
+    at = await _select_table_coalition(at, request, form.table, prefer_own_offer=True)
+    return build_json_response(await at.dependencies.site.update_offer(at.service, form))
 
 
 @operator_routes.get("/offers", list[OwnOffer])
 async def list_own_offers(at: NodeContextParam, request: Request) -> Response:
     """List your organization's offers. The node checks each table against its definition again."""
-    site, entries = at.surroundings.site, list[OwnOffer]()
+    site, entries = at.dependencies.site, list[OwnOffer]()
     for core in await _select_requested_cores(at, request):
-        for standing in await at.service.call(list_active_offers, core):
-            checked = await site.check_offered_table(at.service.get_service_for_core(core), standing)
+        for active_offer in await at.service.call(list_active_offers, core):
+            check_result = await site.check_offered_table(at.service.get_service_for_core(core), active_offer)
             entries.append(
-                await at.service.call(listings.describe_own_offer, core, site.home, standing, checked)
+                await at.service.call(
+                    listings.describe_own_offer, core, site.home, active_offer, check_result
+                )
             )
     return build_json_response(entries)
 
@@ -175,10 +177,10 @@ async def list_pooled_queries(
     beginning: str = "",
 ) -> Response:
     """List all members' recent pooled queries and your site's responses. `beginning` filters by ID prefix."""
-    site, entries = at.surroundings.site, list[PooledQueryEntry]()
+    site, entries = at.dependencies.site, list[PooledQueryEntry]()
     for core in await _select_requested_cores(at, request):
-        reading = listings.load_query_entries(core, site.home, site.failures, limit, beginning)
-        entries += await run_generator_incrementally(at.service, reading)
+        entry_generator = listings.load_query_entries(core, site.home, site.failures, limit, beginning)
+        entries += await run_generator_incrementally(at.service, entry_generator)
     return build_json_response(sorted(entries, key=lambda entry: -entry.at)[:limit])
 
 
@@ -186,5 +188,5 @@ async def list_pooled_queries(
 async def get_aggregates(at: NodeContextParam, version: RecordId) -> Response:
     """Get the aggregates that your organization pooled, or those in a response that your site sent."""
     return await at.call_and_respond(
-        listings.read_aggregates, at.core, at.surroundings.home, parse_record_id(version)
+        listings.read_aggregates, at.core, at.dependencies.home, parse_record_id(version)
     )

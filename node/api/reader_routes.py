@@ -12,8 +12,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from comity.node.api.context import (
-    CODE_S,
-    FETCH_S,
+    FETCH_TIMEOUT_S,
+    SIGN_IN_LINK_LIFETIME_S,
     CoalitionContextParam,
     NodeContextParam,
     RecordId,
@@ -26,7 +26,7 @@ from comity.node.api.context import (
     parse_record_id,
     run_generator_incrementally,
 )
-from comity.node.api.metrics_routes import PATH
+from comity.node.api.metrics_routes import METRICS_PATH
 from comity.node.api.operations import BodyContent, FromRequest
 from comity.node.client.expiry_schemas import ExpiringItem
 from comity.node.client.explanation_responses import DecisionTraces, WhyResponse
@@ -45,7 +45,14 @@ from comity.node.client.governance_responses import (
     TransitionEntry,
     WebUiLink,
 )
-from comity.node.client.list_filters import LEFT_OUT, LEFT_OUT_MAX, LIMIT_MAX, NEXT, ListFilter, ListPage
+from comity.node.client.list_filters import (
+    LIMIT_MAX,
+    NEXT_PAGE_HEADER,
+    REMAINING_COUNT_HEADER,
+    REMAINING_COUNT_MAX,
+    ListFilter,
+    ListPage,
+)
 from comity.node.client.responses import (
     DecisionDetails,
     DecisionSummary,
@@ -90,14 +97,14 @@ metrics_routes = create_role_routes("reader", prefix="")
 
 BUNDLE_TYPE: Final = "application/vnd.comity.bundle.v1+msgpack"
 _PAGE_HEADERS: Final = {
-    NEXT: {
+    NEXT_PAGE_HEADER: {
         "description": "Present if there are more entries. Pass its value as `before` to get the next page.",
         "schema": {"type": "string"},
     },
-    LEFT_OUT: {
+    REMAINING_COUNT_HEADER: {
         "description": (
-            f"Number of remaining entries, if the node counted them. {LEFT_OUT_MAX + 1} means more than"
-            f" {LEFT_OUT_MAX}."
+            f"Number of remaining entries, if the node counted them. {REMAINING_COUNT_MAX + 1} means more than"
+            f" {REMAINING_COUNT_MAX}."
         ),
         "schema": {"type": "integer"},
     },
@@ -115,7 +122,7 @@ async def _parse_list_filters(
     before: Annotated[
         str,
         _describe_parameter(
-            f"Only return entries before this time. For the next page, pass the value of `{NEXT}`."
+            f"Only return entries before this time. For the next page, pass the value of `{NEXT_PAGE_HEADER}`."
         ),
     ] = "",
     asset: Annotated[
@@ -154,30 +161,30 @@ SelectionParameter: TypeAlias = Annotated[ListFilter, FromRequest(_parse_list_fi
 
 
 async def _build_page_response(
-    at: RequestContext, entries: Callable[[CoalitionCore, ListFilter], ListPage], chosen: ListFilter
+    at: RequestContext, list_entries: Callable[[CoalitionCore, ListFilter], ListPage], selection: ListFilter
 ) -> Response:
-    page = await at.service.call(entries, at.core, chosen)
-    answer = build_json_response(page.rows)
+    page = await at.service.call(list_entries, at.core, selection)
+    response = build_json_response(page.rows)
     if page.next:
-        answer.headers[NEXT] = page.next
+        response.headers[NEXT_PAGE_HEADER] = page.next
     if page.left_out:
-        answer.headers[LEFT_OUT] = str(page.left_out)
-    return answer
+        response.headers[REMAINING_COUNT_HEADER] = str(page.left_out)
+    return response
 
 
 @routes.get("/status", NodeStatus)
 async def get_node_status(at: CoalitionContextParam) -> Response:
     """Get the status of the node and its connections."""
-    connected, seen = at.service.get_connected_members(), at.surroundings.seen()
+    connected, peer_connections = at.service.get_connected_members(), at.dependencies.get_peer_connections()
     return await at.call_and_respond(
-        build_status_with_health, at.core, connected, at.surroundings.listens(), seen
+        build_status_with_health, at.core, connected, at.dependencies.get_listen_addresses(), peer_connections
     )
 
 
 @routes.get("/coalition", Coalition)
 async def get_coalition(at: CoalitionContextParam) -> Response:
     """Get the coalition's members and policies."""
-    return await at.call_and_respond(views.describe_coalition, at.core, at.surroundings.addresses())
+    return await at.call_and_respond(views.describe_coalition, at.core, at.dependencies.get_node_addresses())
 
 
 @routes.get("/credentials", list[CredentialEntry], _PAGE_HEADERS)
@@ -201,13 +208,13 @@ async def list_intents(at: CoalitionContextParam, chosen: SelectionParameter) ->
 @routes.get("/intents/{intent}", IntentDetails)
 async def get_intent(at: CoalitionContextParam, intent: RecordId) -> Response:
     """Get an intent with its votes, causes, and requirements."""
-    shown = await at.service.call(
+    details = await at.service.call(
         intents_and_decisions.build_intent_details,
         at.core,
         await at.fetch_record_if_missing(parse_record_id(intent)),
     )
-    shown["facts"] = await at.service.call(build_request_facts, at.core, parse_record_id(intent))
-    return build_json_response(shown | await fetch_statement_field(at.service, parse_record_id(intent)))
+    details["facts"] = await at.service.call(build_request_facts, at.core, parse_record_id(intent))
+    return build_json_response(details | await fetch_statement_field(at.service, parse_record_id(intent)))
 
 
 @routes.get("/decisions", list[DecisionSummary], _PAGE_HEADERS)
@@ -228,18 +235,20 @@ async def get_decision(at: CoalitionContextParam, decision: RecordId) -> Respons
 async def get_evaluation_traces(at: CoalitionContextParam, named: RecordId) -> Response:
     """Get the evaluation trace of one vote, or of all votes on a decision or intent."""
     core, service, record_id = at.core, at.service, parse_record_id(named)
-    await service.fetch_missing_records(partial(workings.list_records_to_fetch, core, record_id), FETCH_S)
+    await service.fetch_missing_records(
+        partial(workings.list_records_to_fetch, core, record_id), FETCH_TIMEOUT_S
+    )
     round_ = await service.call(workings.find_voting_round, core, record_id)
-    answer: DecisionTraces = {
+    response: DecisionTraces = {
         "intent": round_.intent.hex(),
         "decision": round_.decision.hex() if round_.decision is not None else "",
-        "votes_missing": [vote.hex() for vote in round_.lost],
+        "votes_missing": [vote.hex() for vote in round_.missing_votes],
         # One call for each: a request for a vote then waits for one judgement, not for all.
         "workings": [
             await service.call(workings.build_evaluation_trace, core, group) for group in round_.groups
         ],
     }
-    return build_json_response(answer)
+    return build_json_response(response)
 
 
 @routes.get("/waiting", list[WaitingIntent], _PAGE_HEADERS)
@@ -324,12 +333,14 @@ async def get_version_reports(at: CoalitionContextParam, name: str, partition: s
 @routes.get("/why/{name:path}", WhyResponse)
 async def explain_decisions(at: CoalitionContextParam, name: str, column: str = "") -> Response:
     """Get the intents and decisions for a run, asset, or ID. Use `column` to explain one column of an asset."""
-    named = _parse_full_record_id(name)
-    if named is not None:
-        await at.fetch_record_if_missing(named)
+    record_id = _parse_full_record_id(name)
+    if record_id is not None:
+        await at.fetch_record_if_missing(record_id)
     reasons = await at.service.call(build_why_response, at.core, name, column)
-    if apart := await at.service.call(explain_why_undecidable, at.core, at.surroundings.seen()):
-        reasons["undecidable"] = apart
+    if undecidable_reason := await at.service.call(
+        explain_why_undecidable, at.core, at.dependencies.get_peer_connections()
+    ):
+        reasons["undecidable"] = undecidable_reason
     return build_json_response(reasons)
 
 
@@ -393,14 +404,18 @@ async def list_owner_policies(at: CoalitionContextParam) -> Response:
 async def create_web_ui_link(at: NodeContextParam, request: Request) -> Response:
     """Create a single-use sign-in link for the web UI."""
     role: WebUiRole = "operator" if request.scope["state"]["role"] == "operator" else "reader"
-    link: WebUiLink = {"link": at.surroundings.page_link(role), "role": role, "seconds": int(CODE_S)}
+    link: WebUiLink = {
+        "link": at.dependencies.create_web_ui_link(role),
+        "role": role,
+        "seconds": int(SIGN_IN_LINK_LIFETIME_S),
+    }
     return build_json_response(link)
 
 
-@metrics_routes.get(PATH, BodyContent(CONTENT_TYPE_LATEST, {"type": "string"}))
+@metrics_routes.get(METRICS_PATH, BodyContent(CONTENT_TYPE_LATEST, {"type": "string"}))
 async def get_metrics(at: NodeContextParam) -> Response:
     """Get the node's metrics in Prometheus format."""
-    return Response(await at.surroundings.facts.render_metrics(), media_type=CONTENT_TYPE_LATEST)
+    return Response(await at.dependencies.metrics_collector.render_metrics(), media_type=CONTENT_TYPE_LATEST)
 
 
 def _parse_full_record_id(name: str) -> bytes | None:

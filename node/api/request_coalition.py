@@ -13,7 +13,7 @@ from comity.protocol.serialization.identifiers import DIGEST_BYTES
 from comity.protocol.serialization.name_escaping import parse_asset_partition
 
 
-def select_core_by_name(core: CoalitionCore, named: str) -> CoalitionCore:
+def select_core_by_name(core: CoalitionCore, name_or_id: str) -> CoalitionCore:
     """The core of the coalition with a name or an id.
 
     Raises:
@@ -21,12 +21,21 @@ def select_core_by_name(core: CoalitionCore, named: str) -> CoalitionCore:
     """
     coalitions = core.coalitions
     cores = {coalitions.summarize_membership(other): other for other in coalitions}
-    out = {CoalitionMembership(closed.name, closed.coalition): closed for closed in coalitions.out}
+    unavailable = {
+        CoalitionMembership(
+            unavailable_coalition.name, unavailable_coalition.coalition
+        ): unavailable_coalition
+        for unavailable_coalition in coalitions.unavailable
+    }
     # Without its file and its note, only the beginning of a coalition's id is known.
-    begun = (closed for closed in out if closed.coalition and named.startswith(closed.coalition))
-    choice = next(begun, None) or select_coalition([*cores, *out], named)
-    if choice in out:
-        raise out[choice].build_unavailable_error()
+    prefix_matches = (
+        unavailable_coalition
+        for unavailable_coalition in unavailable
+        if unavailable_coalition.coalition and name_or_id.startswith(unavailable_coalition.coalition)
+    )
+    choice = next(prefix_matches, None) or select_coalition([*cores, *unavailable], name_or_id)
+    if choice in unavailable:
+        raise unavailable[choice].build_unavailable_error()
     return cores[choice]
 
 
@@ -38,21 +47,21 @@ def select_core_by_subject(core: CoalitionCore, subject: str) -> CoalitionCore:
     """
     if not subject:
         return require_single_core(list(core.coalitions))
-    knowing = find_cores_with_subject(core, subject)
-    if knowing:
-        return require_single_core(knowing)
-    if core.coalitions.out and subject.isprintable() and not _looks_like_record_id(subject):
+    matching_cores = find_cores_with_subject(core, subject)
+    if matching_cores:
+        return require_single_core(matching_cores)
+    if core.coalitions.unavailable and subject.isprintable() and not _looks_like_record_id(subject):
         core.coalitions.require_coalitions_available(
             [resolve_asset_id(core, parse_asset_partition(subject)[0])]
         )
     # The answer is probably that nothing is known. A record is only fetched from partners that the request names.
-    present = core.coalitions.list_active_cores()
-    return require_single_core([other for other in present if other.is_sole_member][:1] or present)
+    active_cores = core.coalitions.list_active_cores()
+    return require_single_core([other for other in active_cores if other.is_sole_member][:1] or active_cores)
 
 
 def require_single_core(cores: Sequence[CoalitionCore]) -> CoalitionCore:
-    by_belonging = {core.coalitions.summarize_membership(core): core for core in cores}
-    return by_belonging[select_coalition(list(by_belonging))]
+    cores_by_membership = {core.coalitions.summarize_membership(core): core for core in cores}
+    return cores_by_membership[select_coalition(list(cores_by_membership))]
 
 
 def find_cores_with_subject(core: CoalitionCore, subject: str) -> list[CoalitionCore]:
@@ -66,8 +75,8 @@ def find_cores_with_subject(core: CoalitionCore, subject: str) -> list[Coalition
     }
     if highest := max(newest.values()):
         return [other for other, generation in newest.items() if generation == highest]
-    holding = [other for other in core.coalitions if _has_record_or_run(other, subject)]
-    return holding or [
+    cores_with_record = [other for other in core.coalitions if _has_record_or_run(other, subject)]
+    return cores_with_record or [
         other
         for other in core.coalitions.list_active_cores()
         if not _looks_like_record_id(subject) and _governs_member_asset(other, name)
@@ -78,7 +87,7 @@ def _governs_member_asset(core: CoalitionCore, name: str) -> bool:
     """Whether a policy covers an asset that a member makes."""
     return (
         is_asset_governed(core, name)
-        and core.holdings.epoch.find_asset_writer(resolve_asset_id(core, name)) is not None
+        and core.record_set.epoch.find_asset_writer(resolve_asset_id(core, name)) is not None
     )
 
 

@@ -26,7 +26,7 @@ from comity.node.api.context import (
 )
 from comity.node.api.operations import BodyContent
 from comity.node.api.request_coalition import require_single_core
-from comity.node.client.coalition_choice import COALITION
+from comity.node.client.coalition_choice import COALITION_HEADER
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.share_schemas import (
     NOT_SHARED,
@@ -51,14 +51,14 @@ from comity.protocol.exchange.frames import ProblemFrame
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import get_member_id
 
-SILENT_S: Final = 20.0
+IDLE_TIMEOUT_S: Final = 20.0
 """How long a writer may send nothing before the transfer counts as broken."""
-BYTES: Final = "application/octet-stream"
-_WRITERS_CODES: Final = (
+BINARY_MEDIA_TYPE: Final = "application/octet-stream"
+_FORWARDED_ERROR_CODES: Final = (
     NOT_SHARED, TRANSFER_BROKEN, "adverse_held", "permit_expired", "shared_file_missing", "version_replaced",
 )  # fmt: skip
 """The codes of a writer that a step gets unchanged. Others become `fetch_refused`."""
-_NOT_READY: Final = ("governance_missing", "starting")
+_NOT_READY_CODES: Final = ("governance_missing", "starting")
 
 routes = create_role_routes("bridge")
 reader_routes = create_role_routes("reader")
@@ -68,49 +68,55 @@ operator_routes = create_role_routes("operator")
 @operator_routes.post("/shares", list[ShareState])
 async def update_share(at: NodeContextParam, request: Request, form: ShareRequest) -> Response:
     """Start or stop sharing an asset. Stopping applies to all coalitions unless you specify one."""
-    if request.headers.get(COALITION):
-        changed = [await at.select_request_coalition(request)]
+    if request.headers.get(COALITION_HEADER):
+        contexts = [await at.select_request_coalition(request)]
     else:
-        await at.surroundings.open_joined()
-        changed = list(map(at.with_core, await at.service.call(_select_share_cores, at.core, form)))
-    sharing, asset = at.surroundings.sharing, resolve_asset_id(at.core, form.asset)
-    for there in changed:
-        await at.service.call(shares.update_share, there.core, there.surroundings.home, form)
+        await at.dependencies.open_joined_coalitions()
+        contexts = list(map(at.with_core, await at.service.call(_select_share_cores, at.core, form)))
+    sharing, asset = at.dependencies.sharing, resolve_asset_id(at.core, form.asset)
+    for coalition_context in contexts:
+        await at.service.call(
+            shares.update_share, coalition_context.core, coalition_context.dependencies.home, form
+        )
     await sharing.remove_unshared_files(at.service)
     await sharing.reconcile_asset(at.service, asset)
-    return build_json_response([await _get_share_state(there, asset) for there in changed])
+    return build_json_response(
+        [await _get_share_state(coalition_context, asset) for coalition_context in contexts]
+    )
 
 
-def _select_share_cores(core: CoalitionCore, form: ShareRequest) -> list[CoalitionCore]:
+def _select_share_cores(core: CoalitionCore, share_request: ShareRequest) -> list[CoalitionCore]:
     """The coalition with partners that fits a share best, or all coalitions that have the share which is to stop.
 
     Raises:
         Refused: `coalition_missing`: several fit alike; `governance_missing`: one that is out may have the share.
     """
-    asset, present = resolve_asset_id(core, form.asset), core.coalitions.list_active_cores()
-    if form.stop:
+    asset, active_cores = resolve_asset_id(core, share_request.asset), core.coalitions.list_active_cores()
+    if share_request.stop:
         core.coalitions.require_coalitions_available([asset])
-        sharing = (other for other in core.coalitions if asset in other.shares)
-        stopped = [
-            other for other in sharing if not form.to or not set(form.to).isdisjoint(other.shares[asset].to)
+        sharing_cores = (other for other in core.coalitions if asset in other.shares)
+        cores_to_stop = [
+            other
+            for other in sharing_cores
+            if not share_request.to or not set(share_request.to).isdisjoint(other.shares[asset].to)
         ]
-        if stopped:
-            return stopped
-    fits = {
+        if cores_to_stop:
+            return cores_to_stop
+    match_scores = {
         other: (
             not other.is_sole_member,
-            set(form.to) <= other.holdings.epoch.members.keys(),
+            set(share_request.to) <= other.record_set.epoch.members.keys(),
             is_asset_governed(other, asset),
         )
-        for other in present or [core]
+        for other in active_cores or [core]
     }
-    best = [other for other in fits if fits[other] == max(fits.values())]
-    return best[:1] if form.stop else [require_single_core(best)]
+    best = [other for other in match_scores if match_scores[other] == max(match_scores.values())]
+    return best[:1] if share_request.stop else [require_single_core(best)]
 
 
 async def _get_share_state(at: RequestContext, asset: str) -> ShareState:
-    files, seen = at.surroundings.sharing.files, at.surroundings.seen()
-    return await at.service.call(share_views.get_share_state, at.core, files, asset, seen)
+    files, peer_connections = at.dependencies.sharing.files, at.dependencies.get_peer_connections()
+    return await at.service.call(share_views.get_share_state, at.core, files, asset, peer_connections)
 
 
 @reader_routes.get("/shares", list[ShareState])
@@ -136,15 +142,15 @@ async def upload_file_part(
     salted: bool = False,
 ) -> Response:
     """Upload part of a shared output's file as the request body, before the version is recorded."""
-    core, started = await at.service.call(
+    core, start_record = await at.service.call(
         shares.require_own_start_record, at.core, parse_hex_id(start, "start")
     )
-    await at.authorize_request(started.body.intent)
-    upload = await at.service.call(shares.authorize_upload, core, started, partition)
+    await at.authorize_request(start_record.body.intent)
+    upload = await at.service.call(shares.authorize_upload, core, start_record, partition)
     if upload is not None:
-        checked = parse_hex_id(digest, "digest").hex() if digest else ""
+        expected_digest = parse_hex_id(digest, "digest").hex() if digest else ""
         add = partial(
-            at.surroundings.sharing.files.write_chunk, upload, offset, await request.body(), checked
+            at.dependencies.sharing.files.write_chunk, upload, offset, await request.body(), expected_digest
         )
         await trio.to_thread.run_sync(partial(add, salted=salted))
     return build_json_response(FilePartResponse(kept=upload is not None))
@@ -157,37 +163,37 @@ async def list_partner_files(at: NodeContextParam, intent: RecordId, asset: str)
     return await at.call_and_respond(fetches.list_partner_files, at.core, parse_record_id(intent), asset)
 
 
-@routes.post("/file-ranges", BodyContent(BYTES, {"type": "string", "format": "binary"}))
+@routes.post("/file-ranges", BodyContent(BINARY_MEDIA_TYPE, {"type": "string", "format": "binary"}))
 async def fetch_file_range(at: NodeContextParam, form: FetchRangeRequest) -> Response:
     """Fetch a byte range of a step's input files, exactly as their writer sends it (docs/spec/sharing.md)."""
     await at.authorize_request(parse_hex_id(form.intent, "intent"))
-    held, writer, ask = await at.service.call(fetches.build_file_request, at.core, form)
+    held_permit, writer, range_request = await at.service.call(fetches.build_file_request, at.core, form)
     service, store_terms = (
-        at.service.get_service_for_core(held.core),
-        partial(_store_share_terms, at.with_core(held.core), ask.permit),
+        at.service.get_service_for_core(held_permit.core),
+        partial(_store_share_terms, at.with_core(held_permit.core), range_request.permit),
     )
-    answer = await _fetch_range_from_writer(service, writer, ask, store_terms)
-    if isinstance(answer, ProblemFrame) and answer.code == "fetch_refused":
+    response = await _fetch_range_from_writer(service, writer, range_request, store_terms)
+    if isinstance(response, ProblemFrame) and response.code == "fetch_refused":
         # The records of a large step are larger than a range, so they are sent only to a writer that may lack them.
-        records = await at.service.call(collect_decision_records, held.core, held.permit)
-        answer = await _fetch_range_from_writer(
-            service, writer, msgspec.structs.replace(ask, records=records), store_terms
+        records = await at.service.call(collect_decision_records, held_permit.core, held_permit.permit)
+        response = await _fetch_range_from_writer(
+            service, writer, msgspec.structs.replace(range_request, records=records), store_terms
         )
-    if isinstance(answer, bytes):
-        return Response(answer, media_type=BYTES)
-    if answer.code == "permit_expired":
-        await at.service.call(fetches.renew_rejected_permit, held)
-    if answer.code in _NOT_READY:
+    if isinstance(response, bytes):
+        return Response(response, media_type=BINARY_MEDIA_TYPE)
+    if response.code == "permit_expired":
+        await at.service.call(fetches.renew_rejected_permit, held_permit)
+    if response.code in _NOT_READY_CODES:
         raise RequestRefusedError(WRITER_OFFLINE, f"The node at {writer} is not ready.", 503)
-    code = answer.code if answer.code in _WRITERS_CODES else "fetch_refused"
-    text = f"{writer} returned an error: {escape_invisible(answer.detail or answer.code)}"
+    code = response.code if response.code in _FORWARDED_ERROR_CODES else "fetch_refused"
+    text = f"{writer} returned an error: {escape_invisible(response.detail or response.code)}"
     raise RequestRefusedError(code, text, 503 if code == TRANSFER_BROKEN else 409)
 
 
 async def _store_share_terms(at: RequestContext, permit: bytes, node: str) -> None:
     """Put a writer's recipient lists on disk before a step can derive anything from its rows."""
-    if not await at.surroundings.sharing.partner_terms.refresh(
-        at.service, at.surroundings.home, node, permit
+    if not await at.dependencies.sharing.partner_terms.refresh(
+        at.service, at.dependencies.home, node, permit
     ):
         raise RequestRefusedError(
             TRANSFER_BROKEN, f"Could not fetch and store the share terms from {get_member_id(node)}.", 503
@@ -197,7 +203,7 @@ async def _store_share_terms(at: RequestContext, permit: bytes, node: str) -> No
 async def _fetch_range_from_writer(
     service: CoalitionService,
     writer: str,
-    ask: FileRangeRequest,
+    range_request: FileRangeRequest,
     on_success: Callable[[str], Awaitable[None]] | None = None,
 ) -> bytes | ProblemFrame:
     """The range from the first node of a writer that gives it, or else a node's problem.
@@ -212,8 +218,8 @@ async def _fetch_range_from_writer(
     failure = RequestError(RequestFailureReason.UNREACHABLE, writer)
     for name in service.list_connected_member_nodes(writer):
         try:
-            answer = await service.send_file_request(name, encode(ask), SILENT_S)
-            problem = parse_file_range_response(answer, ask.offset)[0].problem
+            response = await service.send_file_request(name, encode(range_request), IDLE_TIMEOUT_S)
+            problem = parse_file_range_response(response, range_request.offset)[0].problem
         except RequestError as exc:
             failure = exc
             continue
@@ -224,7 +230,7 @@ async def _fetch_range_from_writer(
         if problem is None:
             if on_success is not None:
                 await on_success(name)
-            return answer
+            return response
         problems.append(problem)
     if problems:
         # Only one node of the writer has the share.
@@ -247,7 +253,7 @@ def _build_transfer_error(writer: str, failure: RequestError) -> RequestRefusedE
             )
         case RequestFailureReason.TIMEOUT:
             return RequestRefusedError(
-                TRANSFER_BROKEN, f"The node at {writer} sent no data for {SILENT_S:g} s.", 503
+                TRANSFER_BROKEN, f"The node at {writer} sent no data for {IDLE_TIMEOUT_S:g} s.", 503
             )
         case _:
             return RequestRefusedError(

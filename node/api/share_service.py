@@ -33,11 +33,11 @@ from comity.protocol.limits import FRAME_BYTES_MAX
 from comity.protocol.serialization.encoding import decode
 from comity.protocol.serialization.identifiers import get_member_id
 
-LOOK_EVERY_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 """Interval in which the node looks for new approvals of shared versions, and for reports on them."""
-ALL_EVERY_S: Final = 300.0
+FULL_SCAN_INTERVAL_S: Final = 300.0
 """Interval in which it looks at all partitions: a confirmed restore, or the time, may have changed their state."""
-PARTITIONS_AT_ONCE: Final = 16
+PARTITION_BATCH_SIZE: Final = 16
 """Partitions of one call of the core: some hundredths of a second."""
 
 
@@ -53,7 +53,7 @@ class ShareService:
         # All transfers share one lane, so a vote waits for one range at most.
         lane = LANE.set(self)
         try:
-            if peer in service.ended or peer in service.former:
+            if peer in service.expired_peers or peer in service.former_peers:
                 raise RequestRefusedError(
                     "fetch_refused",
                     "The requesting node's certificate is no longer valid, or its organization has left the"
@@ -61,12 +61,12 @@ class ShareService:
                 )
             request = decode(payload, FileRangeRequest, FRAME_BYTES_MAX)
             await service.admit_in_batches(peer, request.records)
-            form, paths = await service.call(
+            file_range, paths = await service.call(
                 fetches.authorize_file_download, service.core, self.files, get_member_id(peer), request
             )
-            length = form.compute_payload_length(request.offset)
+            length = file_range.compute_payload_length(request.offset)
             return await trio.to_thread.run_sync(
-                read_range, form.to_prefixed_bytes(), paths, request.offset, length
+                read_range, file_range.to_prefixed_bytes(), paths, request.offset, length
             )
         except RequestRefusedError as exc:
             problem = ProblemFrame(exc.code, exc.message[:255])
@@ -85,18 +85,20 @@ class ShareService:
     ) -> None:
         """Release the approved results of some partitions, and delete the files that no longer stay."""
         ordered = sorted(partitions)
-        for first in range(0, len(ordered), PARTITIONS_AT_ONCE):
-            portion = ordered[first : first + PARTITIONS_AT_ONCE]
-            for wanted in await service.call(
-                shares.release_and_plan_retention, service.core, self.files, asset, portion
+        for first in range(0, len(ordered), PARTITION_BATCH_SIZE):
+            batch = ordered[first : first + PARTITION_BATCH_SIZE]
+            for retained_files in await service.call(
+                shares.release_and_plan_retention, service.core, self.files, asset, batch
             ):
-                await trio.to_thread.run_sync(self.files.prune_partition, wanted)
+                await trio.to_thread.run_sync(self.files.prune_partition, retained_files)
 
     async def reconcile_asset(self, service: CoalitionService, asset: str) -> None:
         """As `settle`, for all partitions of an asset that have files."""
         folders = set(await trio.to_thread.run_sync(self.files.list_folders, asset))
-        made = await service.call(_list_asset_partitions, service.core, asset)
-        by_folder = {self.files.get_folder(asset, partition): partition for partition in made}
+        materialized_partitions = await service.call(_list_asset_partitions, service.core, asset)
+        by_folder = {
+            self.files.get_folder(asset, partition): partition for partition in materialized_partitions
+        }
         await self.reconcile_partitions(
             service, asset, [by_folder[folder] for folder in folders & by_folder.keys()]
         )
@@ -107,7 +109,7 @@ class ShareService:
         """Delete the files of assets that are no longer shared. A coalition that is out may still share them."""
         # An asset that is shared after this listing has no folder in it.
         folders = await trio.to_thread.run_sync(self.files.list_folders)
-        if not folders or service.core.coalitions.out:
+        if not folders or service.core.coalitions.unavailable:
             return
         shared = set(map(self.files.get_folder, await service.call(_list_shared_assets, service.core)))
         for folder in folders:
@@ -117,18 +119,18 @@ class ShareService:
     async def run_reconciliation_loop(self, service: CoalitionService) -> None:
         """Keep the files of all coalitions in line with the records, until cancelled."""
         LANE.set(self)
-        all_at = trio.current_time()
+        next_full_scan_at = trio.current_time()
         changes: list[trio.Event] = []
         while True:
-            if trio.current_time() >= all_at or any(change.is_set() for change in changes):
+            if trio.current_time() >= next_full_scan_at or any(change.is_set() for change in changes):
                 changes = [other.get_governance_change_event() for other in service.list_all_services()]
                 await _run_ignoring_store_errors(service, partial(self._reconcile_all_assets, service))
-                all_at = trio.current_time() + ALL_EVERY_S
-            if any(other.core.reported for other in service.list_all_services()):
+                next_full_scan_at = trio.current_time() + FULL_SCAN_INTERVAL_S
+            if any(other.core.reported_subjects for other in service.list_all_services()):
                 await _run_ignoring_store_errors(
                     service, partial(self._reconcile_changed_partitions, service)
                 )
-            await trio.sleep(LOOK_EVERY_S)
+            await trio.sleep(POLL_INTERVAL_S)
 
     async def _reconcile_all_assets(self, service: CoalitionService) -> None:
         await self.remove_unshared_files(service)
@@ -138,7 +140,7 @@ class ShareService:
                 await self.reconcile_asset(service, asset)
 
     async def _reconcile_changed_partitions(self, service: CoalitionService) -> None:
-        while any(other.core.reported for other in service.list_all_services()):
+        while any(other.core.reported_subjects for other in service.list_all_services()):
             for asset, partitions in (await service.call(_pop_changed_partitions, service.core)).items():
                 await self.reconcile_partitions(service, asset, partitions)
 
@@ -151,16 +153,19 @@ async def _run_ignoring_store_errors(service: CoalitionService, work: Callable[[
 
 def _pop_changed_partitions(core: CoalitionCore) -> Mapping[str, set[str]]:
     """Some shared partitions with a new record about a version, or about copies of the whole asset."""
-    slots: defaultdict[str, set[str]] = defaultdict(set)
+    partitions_by_asset: defaultdict[str, set[str]] = defaultdict(set)
     by_subject = {compute_release_subject(asset): asset for asset in _list_shared_assets(core)}
     for coalition in core.coalitions:
-        subjects = [coalition.reported.pop() for _ in range(min(PARTITIONS_AT_ONCE, len(coalition.reported)))]
+        subjects = [
+            coalition.reported_subjects.pop()
+            for _ in range(min(PARTITION_BATCH_SIZE, len(coalition.reported_subjects)))
+        ]
         for asset in (by_subject[subject] for subject in subjects if subject in by_subject):
-            slots[asset] |= _list_asset_partitions(core, asset)
-        for version in coalition.holdings.get_all(subjects, MaterializationRecord):
+            partitions_by_asset[asset] |= _list_asset_partitions(core, asset)
+        for version in coalition.record_set.get_all(subjects, MaterializationRecord):
             if list_sharing_coalitions(core, version.body.asset):
-                slots[version.body.asset].add(version.body.partition)
-    return slots
+                partitions_by_asset[version.body.asset].add(version.body.partition)
+    return partitions_by_asset
 
 
 def _list_shared_assets(core: CoalitionCore) -> list[str]:

@@ -25,7 +25,7 @@ from comity.node.derived_state.automation_credentials import (
 )
 from comity.node.derived_state.evidence import uses_challenges
 from comity.node.derived_state.published_assets import list_partner_assets_in_policy
-from comity.node.derived_state.step_responses import UNSETTLED
+from comity.node.derived_state.step_responses import PENDING_OUTCOMES
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import drafts
 from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, predict_environment
@@ -35,75 +35,79 @@ from comity.node.intents.execution.sidecars import import_sidecar
 from comity.node.intents.runs.held_run_updates import withdraw_replaced_intents
 from comity.node.node_dir.config import Config
 from comity.protocol.errors import DecodeError
-from comity.protocol.limits import ITEMS_MAX
+from comity.protocol.limits import INTENT_PARTITIONS_MAX
 from comity.protocol.serialization.identifiers import get_member_id
 
-HEAD_KNOWN_S: Final = 3.0
+KNOWN_HEAD_TIMEOUT_S: Final = 3.0
 """How long to look for a newer version of an input if this node knows one. A writer that is offline never answers."""
-HEAD_UNKNOWN_S: Final = 10.0
-HEADS_AT_ONCE: Final = 8
+UNKNOWN_HEAD_TIMEOUT_S: Final = 10.0
+CONCURRENT_HEAD_REQUESTS_MAX: Final = 8
 """Requests to one writer at a time."""
-NAMES_LOOKED_AT_MAX: Final = 256
+PREFETCHED_ASSETS_MAX: Final = 256
 """The number of partners' assets whose newest version is fetched before they are listed."""
-LOOK_EVERY_S: Final = 1.0
-WITNESSES_FIRST_S: Final = 10.0
+POLL_INTERVAL_S: Final = 1.0
+STARTUP_WITNESS_WAIT_S: Final = 10.0
 """Seconds after a start in which steps wait for a first partner. It may know that the disk was set back."""
-CONNECTED_EVERY_S: Final = 0.05
+WITNESS_POLL_INTERVAL_S: Final = 0.05
 
 
-async def submit_and_wait(service: CoalitionService, config: Config, form: StepRequest) -> StepResponse:
+async def submit_and_wait(service: CoalitionService, config: Config, request: StepRequest) -> StepResponse:
     """File a step's intent, and wait for a decision as long as the form says."""
-    if not 0 <= form.wait_s <= WAIT_S_MAX:
+    if not 0 <= request.wait_s <= WAIT_S_MAX:
         raise RequestRefusedError(
             "form_invalid", f"`wait_s` must be between 0 and {WAIT_S_MAX:g} seconds.", 422
         )
-    if len(form.outputs) > ITEMS_MAX or len(form.inputs) > ITEMS_MAX:
+    if len(request.outputs) > INTENT_PARTITIONS_MAX or len(request.inputs) > INTENT_PARTITIONS_MAX:
         raise RequestRefusedError(
-            "form_invalid", f"A step can have at most {ITEMS_MAX} outputs and {ITEMS_MAX} inputs.", 422
+            "form_invalid",
+            f"A step can have at most {INTENT_PARTITIONS_MAX} outputs and {INTENT_PARTITIONS_MAX} inputs.",
+            422,
         )
-    await prefetch_step_inputs(service, form)
+    await prefetch_step_inputs(service, request)
     core = service.core
 
     def submit_intent() -> StepResponse:
-        answer = decisions.submit_step(core, form, get_step_defaults(core, config))
-        withdraw_replaced_intents(core, form, answer.intent)
-        return answer
+        submitted = decisions.submit_step(core, request, get_step_defaults(core, config))
+        withdraw_replaced_intents(core, request, submitted.intent)
+        return submitted
 
-    answered = await service.call(submit_intent)
-    if _has_final_outcome(answered):
-        return answered
+    response = await service.call(submit_intent)
+    if _has_final_outcome(response):
+        return response
     return await wait_for_decision(
-        service, bytes.fromhex(answered.intent), min(form.wait_s, config.wait_max_s)
+        service, bytes.fromhex(response.intent), min(request.wait_s, config.wait_max_s)
     )
 
 
 async def wait_for_decision(service: CoalitionService, intent: bytes, wait_s: float) -> StepResponse:
     """The state of an intent, after it is decided or the time is over."""
     core = service.core
-    answer = partial(decisions.resolve_step_decision, core, intent)
-    answered = await service.call(answer)
-    if _has_final_outcome(answered) or wait_s <= 0:
-        return answered
+    get_response = partial(decisions.resolve_step_decision, core, intent)
+    response = await service.call(get_response)
+    if _has_final_outcome(response) or wait_s <= 0:
+        return response
     core.require_can_sign()
     intents = await service.call(list_linked_intents, core, intent)
     with trio.move_on_after(wait_s):
         async with trio.open_nursery() as nursery:
 
-            async def wait_in_coalition(coalition: CoalitionService, part: bytes) -> None:
+            async def wait_in_coalition(coalition: CoalitionService, intent_id: bytes) -> None:
                 # With several intents, time changes the answer, too.
-                slice_s = wait_s if len(intents) == 1 else LOOK_EVERY_S
+                slice_s = wait_s if len(intents) == 1 else POLL_INTERVAL_S
                 while not await coalition.wait_for_intent(
-                    part, lambda: _has_final_outcome(answer()), slice_s
+                    intent_id, lambda: _has_final_outcome(get_response()), slice_s
                 ):
                     pass
                 nursery.cancel_scope.cancel()
 
-            for deciding, share in intents:
-                nursery.start_soon(wait_in_coalition, service.get_service_for_core(deciding), share)
-    return await service.call(answer, by_asset=True)
+            for deciding_core, coalition_intent in intents:
+                nursery.start_soon(
+                    wait_in_coalition, service.get_service_for_core(deciding_core), coalition_intent
+                )
+    return await service.call(get_response, by_asset=True)
 
 
-async def verify_read(service: CoalitionService, form: ReadRequest) -> ReadResponse:
+async def verify_read(service: CoalitionService, request: ReadRequest) -> ReadResponse:
     """Verify an input's bytes.
 
     If they are read for an intent, the decision says which version is right. Otherwise it is the newest one, so the
@@ -111,21 +115,21 @@ async def verify_read(service: CoalitionService, form: ReadRequest) -> ReadRespo
     version counts, or the sidecar beside the bytes.
     """
     core = service.core
-    if not form.intent:
+    if not request.intent:
         for coalition in service.list_all_services():
             await fetch_latest_versions(
-                coalition, await service.call(_list_partitions_to_refresh, coalition.core, form)
+                coalition, await service.call(_list_partitions_to_refresh, coalition.core, request)
             )
-    answer = await service.call(reads.verify_read, core, form)
-    hint = "" if answer.admitted else format_audit_mode_hint(core, resolve_asset_id(core, form.asset))
-    if hint and answer.causes:
-        first, *others = answer.causes
+    response = await service.call(reads.verify_read, core, request)
+    hint = "" if response.admitted else format_audit_mode_hint(core, resolve_asset_id(core, request.asset))
+    if hint and response.causes:
+        first, *others = response.causes
         first = replace(first, message=format_clause(first.message or first.code, hint))
-        return replace(answer, causes=[first, *others])
-    return answer
+        return replace(response, causes=[first, *others])
+    return response
 
 
-async def prefetch_step_inputs(service: CoalitionService, *forms: StepRequest) -> None:
+async def prefetch_step_inputs(service: CoalitionService, *requests: StepRequest) -> None:
     """Fetch the newest versions of the partners' inputs of some steps, and challenges for their evidence.
 
     Raises:
@@ -133,51 +137,56 @@ async def prefetch_step_inputs(service: CoalitionService, *forms: StepRequest) -
     """
     core = service.core
     await _await_witnesses_after_start(service)
-    sidecars = [entry.sidecar for form in forms for entry in form.inputs if entry.sidecar]
+    sidecars = [entry.sidecar for request in requests for entry in request.inputs if entry.sidecar]
     for sidecar in dict.fromkeys(sidecars):
         try:
             await service.call(import_sidecar, core, sidecar)
         except DecodeError as exc:
             raise RequestRefusedError("sidecar_unreadable", str(exc), 422) from exc
     services = service.list_all_services()
-    wanted = await service.call(
+    prefetch_plan = await service.call(
         lambda: [
-            (_list_partner_inputs(part.core, forms), _provides_evidence_to_coalition(part.core, forms))
-            for part in services
+            (
+                _list_partner_inputs(coalition_service.core, requests),
+                _provides_evidence_to_coalition(coalition_service.core, requests),
+            )
+            for coalition_service in services
         ]
     )
-    for coalition, (slots, attests) in zip(services, wanted, strict=True):
+    for coalition, (slots, needs_challenges) in zip(services, prefetch_plan, strict=True):
         if slots:
             await fetch_latest_versions(coalition, slots)
-        if attests:
+        if needs_challenges:
             await ensure_recent_challenges(coalition)
 
 
 async def _await_witnesses_after_start(service: CoalitionService) -> None:
     """Wait until a partner has answered in each witnessed coalition. A coalition of one would decide at once."""
     clock = service.core.clock
-    if (left := min(clock.started - clock.get_precise_time(), 0) + WITNESSES_FIRST_S) <= 0:
+    if (remaining_s := min(clock.started - clock.get_precise_time(), 0) + STARTUP_WITNESS_WAIT_S) <= 0:
         return
-    shared = (
+    partner_cores = (
         core
         for core in await service.call(service.core.coalitions.list_active_cores)
         if not core.is_sole_member
     )
     witnessed = await service.call(
-        lambda: [service.get_service_for_core(core) for core in shared if core.log.list_cosignatures()]
+        lambda: [service.get_service_for_core(core) for core in partner_cores if core.log.list_cosignatures()]
     )
-    with trio.move_on_after(left):
+    with trio.move_on_after(remaining_s):
         # A node asks a witness before it reads its records.
-        while not service.core.is_disk_reverted and not all(part.read_to_end for part in witnessed):  # noqa: ASYNC110
-            await trio.sleep(CONNECTED_EVERY_S)
+        while not service.core.is_disk_reverted and not all(
+            coalition_service.last_synced_at for coalition_service in witnessed
+        ):  # noqa: ASYNC110
+            await trio.sleep(WITNESS_POLL_INTERVAL_S)
 
 
-def _provides_evidence_to_coalition(core: CoalitionCore, forms: Iterable[StepRequest]) -> bool:
+def _provides_evidence_to_coalition(core: CoalitionCore, requests: Iterable[StepRequest]) -> bool:
     """Whether a step gives evidence to partners. Asking for a challenge would tell them when internal steps run."""
-    governance = core.holdings.get_governance() if uses_challenges(core) else None
-    measured = [form for form in forms if form.context is not None and form.outputs]
-    names = {output.asset for form in measured for output in form.outputs}
-    names.update(entry.asset for form in measured for entry in form.inputs)
+    governance = core.record_set.get_governance() if uses_challenges(core) else None
+    measured_steps = [request for request in requests if request.context is not None and request.outputs]
+    names = {output.asset for request in measured_steps for output in request.outputs}
+    names.update(entry.asset for request in measured_steps for entry in request.inputs)
     return governance is not None and any(
         governance.is_governed(resolve_asset_id(core, name)) for name in names
     )
@@ -188,7 +197,7 @@ async def fetch_latest_partner_versions(service: CoalitionService) -> None:
     core = service.core
     names = await service.call(list_partner_assets_in_policy, core)
     realm = await service.call(get_default_environment, core)
-    slots = [InputPartition(name, "", realm, known=True) for name in names[:NAMES_LOOKED_AT_MAX]]
+    slots = [InputPartition(name, "", realm, known=True) for name in names[:PREFETCHED_ASSETS_MAX]]
     await fetch_latest_versions(service, slots)
 
 
@@ -208,11 +217,15 @@ def _build_input_partition(core: CoalitionCore, name: str, partition: str, realm
     return InputPartition(asset, partition, realm, known)
 
 
-def _list_partitions_to_refresh(core: CoalitionCore, form: ReadRequest) -> list[InputPartition]:
+def _list_partitions_to_refresh(core: CoalitionCore, request: ReadRequest) -> list[InputPartition]:
     """The slot to ask a coalition for. Partners are not told of assets that only other coalitions cover."""
-    is_known = not core.coalitions.has_multiple or is_asset_governed(core, form.asset)
+    is_known = not core.coalitions.has_multiple or is_asset_governed(core, request.asset)
     return (
-        [_build_input_partition(core, form.asset, form.partition, reads.get_read_environment(core, form))]
+        [
+            _build_input_partition(
+                core, request.asset, request.partition, reads.get_read_environment(core, request)
+            )
+        ]
         if is_known
         else []
     )
@@ -220,44 +233,48 @@ def _list_partitions_to_refresh(core: CoalitionCore, form: ReadRequest) -> list[
 
 async def fetch_latest_versions(service: CoalitionService, slots: Iterable[InputPartition]) -> None:
     """Ask writers for the newest versions, a few at a time. A writer that does not answer in time is asked no more."""
-    places: defaultdict[str, trio.CapacityLimiter] = defaultdict(lambda: trio.CapacityLimiter(HEADS_AT_ONCE))
-    silent: set[str] = set()
+    limiters: defaultdict[str, trio.CapacityLimiter] = defaultdict(
+        lambda: trio.CapacityLimiter(CONCURRENT_HEAD_REQUESTS_MAX)
+    )
+    unresponsive_writers: set[str] = set()
 
     async def fetch_latest_version(slot: InputPartition) -> None:
         writer = get_member_id(slot.asset)
-        async with places[writer]:
-            if writer in silent:
+        async with limiters[writer]:
+            if writer in unresponsive_writers:
                 return
-            with trio.move_on_after(HEAD_KNOWN_S if slot.known else HEAD_UNKNOWN_S) as time:
+            with trio.move_on_after(
+                KNOWN_HEAD_TIMEOUT_S if slot.known else UNKNOWN_HEAD_TIMEOUT_S
+            ) as deadline:
                 await service.fetch_head(slot.asset, slot.partition, slot.realm)
-            if time.cancelled_caught:
-                silent.add(writer)
+            if deadline.cancelled_caught:
+                unresponsive_writers.add(writer)
 
     async with trio.open_nursery() as nursery:
         for slot in slots:
             nursery.start_soon(fetch_latest_version, slot)
 
 
-def _list_partner_inputs(core: CoalitionCore, forms: Iterable[StepRequest]) -> list[InputPartition]:
+def _list_partner_inputs(core: CoalitionCore, requests: Iterable[StepRequest]) -> list[InputPartition]:
     """The governed inputs of some steps that other members write, each once."""
-    governance = core.holdings.get_governance()
+    governance = core.record_set.get_governance()
     slots: dict[tuple[str, str, str], InputPartition] = {}
-    for form in forms:
-        if not drafts.is_governed(core, form):
+    for request in requests:
+        if not drafts.is_governed(core, request):
             continue
-        realm = predict_environment(core, form.credential, form.ticket)
-        for entry in form.inputs:
+        realm = predict_environment(core, request.credential, request.ticket)
+        for entry in request.inputs:
             asset = resolve_asset_id(core, entry.asset)
             slot = asset, entry.partition, realm
             if slot in slots or governance is None or not governance.is_governed(asset):
                 continue
-            if core.holdings.epoch.find_asset_writer(asset) not in (None, core.identity.member):
+            if core.record_set.epoch.find_asset_writer(asset) not in (None, core.identity.member):
                 slots[slot] = _build_input_partition(core, asset, entry.partition, realm)
     return [slots[slot] for slot in sorted(slots)]
 
 
-def _has_final_outcome(answered: StepResponse) -> bool:
-    return answered.outcome not in UNSETTLED
+def _has_final_outcome(response: StepResponse) -> bool:
+    return response.outcome not in PENDING_OUTCOMES
 
 
 def get_step_defaults(core: CoalitionCore, config: Config) -> StepDefaults:

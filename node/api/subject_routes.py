@@ -37,7 +37,7 @@ reader_routes = create_role_routes("reader")
 async def get_subject_index_key(at: NodeContextParam, form: IndexKeyRequest) -> Response:
     """Get the key for a version's data subject index."""
     await at.authorize_request(await at.service.call(_find_intent_for_start, at.core, form.start))
-    home = at.surroundings.home
+    home = at.dependencies.home
 
     def derive_index_key() -> IndexKeyResponse:
         data_keys.ensure_data_secret(home)
@@ -52,7 +52,7 @@ async def get_subject_index_key(at: NodeContextParam, form: IndexKeyRequest) -> 
 async def upload_subject_index_part(at: NodeContextParam, form: IndexPartRequest) -> Response:
     """Upload part of a version's data subject index."""
     await at.authorize_request(await at.service.call(_find_intent_for_start, at.core, form.start))
-    complete = await trio.to_thread.run_sync(subject_indexes.write_index_chunk, at.surroundings.home, form)
+    complete = await trio.to_thread.run_sync(subject_indexes.write_index_chunk, at.dependencies.home, form)
     return build_json_response(IndexPartResponse(complete))
 
 
@@ -64,12 +64,12 @@ async def list_indexed_versions(at: CoalitionContextParam, asset: str = "", afte
 
 def _find_intent_for_start(core: CoalitionCore, start: str) -> bytes:
     start_id = parse_hex_id(start, "start")
-    started = core.coalitions.find_core_with_record(start_id, core).holdings.get(start_id, Start)
-    if started is None or started.member != core.identity.member:
+    start_record = core.coalitions.find_core_with_record(start_id, core).record_set.get(start_id, Start)
+    if start_record is None or start_record.member != core.identity.member:
         raise RequestRefusedError(
             "start_unknown",
             "Your organization has no start record with this ID. The node creates a start record when a"
             " step begins work on an output.",
             404,
         )
-    return started.body.intent
+    return start_record.body.intent

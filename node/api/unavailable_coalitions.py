@@ -20,7 +20,7 @@ from comity.node.client.step_schemas import (
     ReadRequest,
     StartRequest,
 )
-from comity.node.coalition.asset_coverage import NOTE_BYTES_MAX
+from comity.node.coalition.asset_coverage import COVERAGE_BYTES_MAX
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import get_crossing_slots, load_intent_state
 from comity.node.derived_state.assets import resolve_asset_id
@@ -31,27 +31,27 @@ from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.errors import ConfigError
 
 
-def require_coalitions_available(core: CoalitionCore, asked: object) -> None:
+def require_coalitions_available(core: CoalitionCore, target: object) -> None:
     """Refuse with `governance_missing` if an unavailable coalition covers the assets, or may hold the record.
 
     `asked` is a form, or the id of an intent. Call this only while a coalition is unavailable. A read without an intent
     passes in audit mode. The release of a version that the node holds always passes.
     """
-    match asked:
+    match target:
         case bytes():
-            _require_intent_coalitions_available(core, asked)
+            _require_intent_coalitions_available(core, target)
         case ReadRequest(intent=""):
-            asset = resolve_asset_id(core, asked.asset)
+            asset = resolve_asset_id(core, target.asset)
             if not core.read_audit_mode().covers(asset):
                 core.coalitions.require_coalitions_available([asset])
         case StartRequest() | MaterializationRequest() | DiscardRequest() | ReadRequest():
-            _require_intent_coalitions_available(core, parse_hex_id(asked.intent, "intent"))
+            _require_intent_coalitions_available(core, parse_hex_id(target.intent, "intent"))
         case CheckRequest() | PublicationRequest() | ReleaseRequest():
-            version = parse_hex_id(asked.actuation, "actuation")
-            record = core.coalitions.find_core_with_record(version, core).holdings.get(version)
+            version = parse_hex_id(target.actuation, "actuation")
+            record = core.coalitions.find_core_with_record(version, core).record_set.get(version)
             if record is None:
-                raise core.coalitions.out[0].build_unavailable_error()
-            if isinstance(record.body, MaterializationRecord) and not isinstance(asked, ReleaseRequest):
+                raise core.coalitions.unavailable[0].build_unavailable_error()
+            if isinstance(record.body, MaterializationRecord) and not isinstance(target, ReleaseRequest):
                 core.coalitions.require_coalitions_available([record.body.asset])
         case _:
             pass
@@ -65,12 +65,16 @@ def list_partner_assets_with_cache(core: CoalitionCore, home: NodeDirectory) -> 
     rows, cores, path = list_all_partner_assets(core), core.coalitions, home.partner_assets
     if not cores.has_multiple:
         return rows
-    before: list[PartnerAsset] = []
+    cached_rows: list[PartnerAsset] = []
     with suppress(ConfigError, msgspec.MsgspecError, UnicodeError):
-        before = msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=list[PartnerAsset])
+        cached_rows = msgspec.json.decode(read_file(path, COVERAGE_BYTES_MAX)[0], type=list[PartnerAsset])
     listed = {row.asset for row in rows}
-    rows += [e for e in before if e.asset not in listed and any(out.may_govern(e.asset) for out in cores.out)]
-    if rows != before:
+    rows += [
+        e
+        for e in cached_rows
+        if e.asset not in listed and any(unavailable.may_govern(e.asset) for unavailable in cores.unavailable)
+    ]
+    if rows != cached_rows:
         with suppress(ConfigError):
             write_file(path, msgspec.json.encode(rows))
     return rows
@@ -85,12 +89,12 @@ def _require_intent_coalitions_available(core: CoalitionCore, intent: bytes) -> 
         ),
     ]
     holders = {id_: cores.find_core_with_record(id_, core) for id_ in ids}
-    held = [(holder, holder.holdings.get(id_)) for id_, holder in holders.items()]
-    for holder, asked in held:
-        if asked is not None and isinstance(asked.body, Intent):
-            cores.require_coalitions_available(group.asset for group in asked.body.classes)
+    intent_records = [(holder, holder.record_set.get(id_)) for id_, holder in holders.items()]
+    for holder, record in intent_records:
+        if record is not None and isinstance(record.body, Intent):
+            cores.require_coalitions_available(group.asset for group in record.body.classes)
             cores.require_coalitions_available(
-                slot[1] for slots in get_crossing_slots(holder, asked.id).values() for slot in slots
+                slot[1] for slots in get_crossing_slots(holder, record.id).values() for slot in slots
             )
-    if any(asked is None for _, asked in held):
-        raise cores.out[0].build_unavailable_error()
+    if any(record is None for _, record in intent_records):
+        raise cores.unavailable[0].build_unavailable_error()

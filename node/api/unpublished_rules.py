@@ -16,22 +16,22 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client.problems import NAMED_MAX
+from comity.node.client.problems import LISTED_NAMES_MAX
 from comity.node.client.step_schemas import CodedReason, ProjectPolicyFiles, StepRequest
 from comity.node.coalition.governance_files import PolicySource, read_policy
-from comity.node.coalition.protections import GOVERN, PolicyComparison
+from comity.node.coalition.protections import GOVERN_PHRASE, PolicyComparison
 from comity.node.coalition.typo_warnings import AssetTypoDetector
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
-from comity.node.intents.drafting.credentials_and_tickets import PREVIEW, predict_environment
+from comity.node.intents.drafting.credentials_and_tickets import PREVIEW_PREFIX, predict_environment
 from comity.protocol.bodies.governance import Epoch, Policy
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.verified import has_body_type
 
-TOLD_MAX: Final = 1_024
+REMEMBERED_WARNINGS_MAX: Final = 1_024
 """Warnings of recent runs that the node remembers, so that it does not repeat them."""
-_ASSETS_NAMED: Final = 3
+_LISTED_ASSETS_MAX: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class _UnpublishedEdit:
     """A project's policy that is not in force. It has no comparison if it has an error."""
 
     problem: str
-    cure: str
+    fix: str
     may_stop: bool = False
     comparison: PolicyComparison | None = None
 
@@ -48,70 +48,82 @@ class ProjectPolicyChecker:
     """The warnings and refusals that keep a step from running under other rules than its author expects."""
 
     def __init__(self) -> None:
-        self._names: dict[bytes, AssetTypoDetector] = {}
-        self._told = deque[int](maxlen=TOLD_MAX)
+        self._similar_names: dict[bytes, AssetTypoDetector] = {}
+        self._reported_warnings = deque[int](maxlen=REMEMBERED_WARNINGS_MAX)
 
     def check_step(
-        self, core: CoalitionCore, form: StepRequest, *, is_strict: bool
+        self, core: CoalitionCore, step: StepRequest, *, is_strict: bool
     ) -> tuple[list[str], list[CodedReason]]:
         """The warnings for a step's log, and the causes for which it must not run.
 
         Unpublished rules stop a step only with `is_strict`, outside previews, and in a coalition of one. They must have
         an error, or protect one of the step's outputs more. A second intent is not checked again.
         """
-        if form.follows:
+        if step.follows:
             return [], []
-        edits = list(_find_unpublished_edits(core, form.policies))
-        warnings = [f"{edit.problem}. {edit.cure}." for edit in edits]
-        warnings += islice(self._iter_typo_warnings(core, form), NAMED_MAX)
-        stopping = [edit for edit in edits if edit.may_stop] if is_strict else []
-        if stopping and predict_environment(core, form.credential, form.ticket).startswith(PREVIEW):
+        edits = list(_find_unpublished_edits(core, step.policies))
+        warnings = [f"{edit.problem}. {edit.fix}." for edit in edits]
+        warnings += islice(self._iter_typo_warnings(core, step), LISTED_NAMES_MAX)
+        blocking_edits = [edit for edit in edits if edit.may_stop] if is_strict else []
+        if blocking_edits and predict_environment(core, step.credential, step.ticket).startswith(
+            PREVIEW_PREFIX
+        ):
             return warnings, []
-        return warnings, [cause for edit in stopping for cause in _iter_refusal_causes(core, form, edit)]
+        return warnings, [
+            cause for edit in blocking_edits for cause in _iter_refusal_causes(core, step, edit)
+        ]
 
-    def filter_new_warnings(self, form: StepRequest, warnings: list[str]) -> list[str]:
+    def filter_new_warnings(self, step: StepRequest, warnings: list[str]) -> list[str]:
         """The warnings that a step's log lacks. Only in Dagster do the steps of a run share a log."""
-        if form.orchestrator != "dagster":
+        if step.orchestrator != "dagster":
             return warnings
-        new = [text for text in warnings if hash((form.run, text)) not in self._told]
-        self._told.extend(hash((form.run, text)) for text in new)
+        new = [text for text in warnings if hash((step.run, text)) not in self._reported_warnings]
+        self._reported_warnings.extend(hash((step.run, text)) for text in new)
         return new
 
-    def _iter_typo_warnings(self, core: CoalitionCore, form: StepRequest) -> Iterator[str]:
-        policies = (held for coalition in core.coalitions.list_active_cores() for held in coalition.policies)
-        self._names = {
-            held.digest: self._names.get(held.digest) or AssetTypoDetector(held.policy) for held in policies
+    def _iter_typo_warnings(self, core: CoalitionCore, step: StepRequest) -> Iterator[str]:
+        policies = (
+            stored_policy
+            for coalition in core.coalitions.list_active_cores()
+            for stored_policy in coalition.policies
+        )
+        self._similar_names = {
+            stored_policy.digest: self._similar_names.get(stored_policy.digest)
+            or AssetTypoDetector(stored_policy.policy)
+            for stored_policy in policies
         }
-        for asset in _list_output_assets(core, form):
-            warnings = [text for names in self._names.values() for text in names.iter_warnings(asset)]
-            if warnings and not any(names.has_exact_entry(asset) for names in self._names.values()):
+        for asset in _list_output_assets(core, step):
+            warnings = [text for names in self._similar_names.values() for text in names.iter_warnings(asset)]
+            if warnings and not any(names.has_exact_entry(asset) for names in self._similar_names.values()):
                 yield warnings[0]
 
 
-def _list_output_assets(core: CoalitionCore, form: StepRequest) -> list[str]:
-    return [resolve_asset_id(core, name) for name in sorted({output.asset for output in form.outputs})]
+def _list_output_assets(core: CoalitionCore, step: StepRequest) -> list[str]:
+    return [resolve_asset_id(core, name) for name in sorted({output.asset for output in step.outputs})]
 
 
 def _iter_refusal_causes(
-    core: CoalitionCore, form: StepRequest, edit: _UnpublishedEdit
+    core: CoalitionCore, step: StepRequest, edit: _UnpublishedEdit
 ) -> Iterator[CodedReason]:
-    if not form.outputs:
+    if not step.outputs:
         return
     effect = "Comity cannot determine what the changes would withhold"
     if edit.comparison is not None:
-        effect = ". ".join(islice(_describe_added_protections(core, form, edit.comparison), _ASSETS_NAMED))
+        effect = ". ".join(
+            islice(_describe_added_protections(core, step, edit.comparison), _LISTED_ASSETS_MAX)
+        )
     if effect:
-        yield CodedReason("rules_not_published", message=f"{edit.problem}. {effect}. {edit.cure}")
+        yield CodedReason("rules_not_published", message=f"{edit.problem}. {effect}. {edit.fix}")
 
 
 def _describe_added_protections(
-    core: CoalitionCore, form: StepRequest, comparison: PolicyComparison
+    core: CoalitionCore, step: StepRequest, comparison: PolicyComparison
 ) -> Iterator[str]:
     inherited = comparison.find_newly_assigned_classes(
-        resolve_asset_id(core, name) for name in {read.asset for read in form.inputs}
+        resolve_asset_id(core, name) for name in {read.asset for read in step.inputs}
     )
-    for asset in _list_output_assets(core, form):
-        phrases = [phrase for phrase in comparison.list_gained_protections(asset) if phrase != GOVERN]
+    for asset in _list_output_assets(core, step):
+        phrases = [phrase for phrase in comparison.list_gained_protections(asset) if phrase != GOVERN_PHRASE]
         if phrases := phrases or comparison.list_inherited_protections(inherited, asset):
             yield f"For {format_local_asset_name(core, asset)}, the changes would: {'; '.join(phrases)}"
 
@@ -120,7 +132,7 @@ def _find_unpublished_edits(
     core: CoalitionCore, policies: Sequence[ProjectPolicyFiles]
 ) -> Iterator[_UnpublishedEdit]:
     # A developer's node takes the project's rules by itself, and adapts them.
-    if not policies or get_default_environment(core).startswith(PREVIEW):
+    if not policies or get_default_environment(core).startswith(PREVIEW_PREFIX):
         return
     folders = {texts.coalition for texts in policies}
     for texts in policies:
@@ -146,11 +158,13 @@ def _compare_with_published(
         return _UnpublishedEdit(
             problem, f"Fix the error and run `{_format_publish_command(cores[0])}`", cores[0].is_sole_member
         )
-    if any(source.policy.is_same_as(held.policy) for core in cores for held in core.policies):
+    if any(
+        source.policy.is_same_as(stored_policy.policy) for core in cores for stored_policy in core.policies
+    ):
         return None
     # A file that was changed since the last publication is an edit, also if it brings earlier rules back.
-    for core in (core for core in cores if texts.changed_at <= core.holdings.epoch.body.started):
-        epochs = core.holdings.epochs.values()
+    for core in (core for core in cores if texts.changed_at <= core.record_set.epoch.body.started):
+        epochs = core.record_set.epochs.values()
         earlier = (policy for epoch in epochs for policy in _get_epoch_policies(core, epoch.body).values())
         if any(source.policy.is_same_as(policy) for policy in earlier):
             problem = (
@@ -164,17 +178,21 @@ def _compare_with_published(
                 "Update the project's policy, or revert to the project's version with"
                 f" `{_format_publish_command(core)}`",
             )
-    with_name = (core for core in cores if source.name in _get_epoch_policies(core, core.holdings.epoch.body))
-    core = next(with_name, cores[0])
+    cores_with_policy = (
+        core for core in cores if source.name in _get_epoch_policies(core, core.record_set.epoch.body)
+    )
+    core = next(cores_with_policy, cores[0])
     empty = msgspec.structs.replace(source.policy, assets=(), releases=())
-    before = _get_epoch_policies(core, core.holdings.epoch.body).get(source.name, empty)
-    problem, cure = (
+    published_policy = _get_epoch_policies(core, core.record_set.epoch.body).get(source.name, empty)
+    problem, fix = (
         f"The policy in {texts.path} has unpublished changes",
         f"Run `{_format_publish_command(core)}`",
     )
     if not core.is_sole_member:
-        cure += " if the changes have not been proposed yet, and ask your partners to sign them"
-    return _UnpublishedEdit(problem, cure, core.is_sole_member, PolicyComparison(before, source.policy))
+        fix += " if the changes have not been proposed yet, and ask your partners to sign them"
+    return _UnpublishedEdit(
+        problem, fix, core.is_sole_member, PolicyComparison(published_policy, source.policy)
+    )
 
 
 @lru_cache(maxsize=16)
@@ -189,8 +207,14 @@ def _compile_policy(path: str, files: tuple[tuple[str, str], ...]) -> PolicySour
 
 
 def _get_epoch_policies(core: CoalitionCore, epoch: Epoch) -> dict[str, Policy]:
-    records = filter(None, (core.holdings.find_by_body_digest("policy", digest) for digest in epoch.policies))
-    return {held.record.header.name: held.body for held in records if has_body_type(held, Policy)}
+    records = filter(
+        None, (core.record_set.find_by_body_digest("policy", digest) for digest in epoch.policies)
+    )
+    return {
+        stored_policy.record.header.name: stored_policy.body
+        for stored_policy in records
+        if has_body_type(stored_policy, Policy)
+    }
 
 
 def _format_publish_command(core: CoalitionCore) -> str:

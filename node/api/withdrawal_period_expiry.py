@@ -15,12 +15,12 @@ from comity.node.core.service import CoalitionService
 from comity.node.intents.execution.withdrawal_periods import enforce_withdrawal_periods
 from comity.node.node_dir.node_directory import NodeDirectory
 
-END_WAIT_S: Final = 5.0
+EXPIRY_TIMEOUT_S: Final = 5.0
 """How long a start or a step waits for it. Many long lists take longer, and the next look goes on with them."""
 
 
 async def expire_withdrawal_periods(
-    service: CoalitionService, home: NodeDirectory, seconds: float = END_WAIT_S
+    service: CoalitionService, home: NodeDirectory, seconds: float = EXPIRY_TIMEOUT_S
 ) -> None:
     """Put the versions out of date whose period has ended, in all coalitions of the node."""
     with trio.move_on_after(seconds):

@@ -32,14 +32,14 @@ from comity.protocol.serialization.toml_values import format_utc_timestamp
 CONNECTIONS_MAX: Final = 512
 """The number of connections: one for each step on other hosts that waits for its decision or is answered now."""
 CONNECTIONS_MIN: Final = 64
-OTHER_FILES: Final = 1_024
+RESERVED_FILE_DESCRIPTORS: Final = 1_024
 """Files that the node opens for other purposes: connections of the local API, of the web page and of peers, the store.
 Workers get none of them."""
-ANSWER_S: Final = 60.0
+SEND_TIMEOUT_S: Final = 60.0
 """The timeout for one piece of an answer. A network may be slow."""
-BODY_S: Final = 60.0
+BODY_TIMEOUT_S: Final = 60.0
 """The timeout for the whole body of a request. The client waits longer (`WORKER_TIMEOUT_S`)."""
-RENEW_EVERY_S: Final = 3_600.0
+RENEWAL_INTERVAL_S: Final = 3_600.0
 """Seconds between two looks at the certificate. A renewed file of the organization is in use within this time."""
 
 log = structlog.get_logger("comity.node.api")
@@ -48,19 +48,19 @@ log = structlog.get_logger("comity.node.api")
 def configure_connection_limit() -> int:
     """The number of connections for which this process can open files. It raises its own limit as far as it may."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = OTHER_FILES + CONNECTIONS_MAX
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+    required_files = RESERVED_FILE_DESCRIPTORS + CONNECTIONS_MAX
+    if soft != resource.RLIM_INFINITY and soft < required_files:
+        soft = required_files if hard == resource.RLIM_INFINITY else min(required_files, hard)
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    left = CONNECTIONS_MAX if soft == resource.RLIM_INFINITY else soft - OTHER_FILES
-    return min(CONNECTIONS_MAX, max(CONNECTIONS_MIN, left))
+    available_files = CONNECTIONS_MAX if soft == resource.RLIM_INFINITY else soft - RESERVED_FILE_DESCRIPTORS
+    return min(CONNECTIONS_MAX, max(CONNECTIONS_MIN, available_files))
 
 
 class WorkerAccessMiddleware(AccessControlMiddleware):
     """Pass the requests of workers to the application, by the tokens in the home."""
 
     def __init__(self, app: App, home: NodeDirectory, clock: Clock, facts: MetricsExporter) -> None:
-        super().__init__(app, {}, facts.count_request, body_s=BODY_S)
+        super().__init__(app, {}, facts.count_request, body_s=BODY_TIMEOUT_S)
         self._home = home
         self._clock = clock
 
@@ -114,7 +114,7 @@ class WorkerApiServer:
                     listener,
                     connections_max=configure_connection_limit(),
                     tls=self._tls,
-                    answer_s=ANSWER_S,
+                    send_timeout_s=SEND_TIMEOUT_S,
                 )
 
     def _load_certificate(self) -> None:
@@ -125,7 +125,7 @@ class WorkerApiServer:
     async def _renew_certificate_periodically(self) -> None:
         """Make a new certificate before the old one ends, and use files that were replaced. Connections stay open."""
         while True:
-            await trio.sleep(RENEW_EVERY_S)
+            await trio.sleep(RENEWAL_INTERVAL_S)
             try:
                 self._load_certificate()
             except ConfigError as exc:

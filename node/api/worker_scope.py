@@ -29,7 +29,7 @@ from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_credential_environment
 from comity.node.derived_state.held_run_lookup import HeldRun, find_held_run
 from comity.node.intents.drafting.credentials_and_tickets import predict_environment
-from comity.node.intents.drafting.drafts import RUN_CHARS, is_covered_by_audit_mode, is_governed
+from comity.node.intents.drafting.drafts import RUN_ID_CHARS_MAX, is_covered_by_audit_mode, is_governed
 from comity.node.intents.runs.launches import build_step_request
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.worker_tokens import WorkerToken
@@ -39,72 +39,72 @@ from comity.protocol.pooling.records import POOLED
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 
-def require_within_token_scope(core: CoalitionCore, worker: WorkerToken, asked: object) -> None:
+def require_within_token_scope(core: CoalitionCore, worker: WorkerToken, target: object) -> None:
     """Refuse with `outside_of_token` unless the token covers the assets and the realm of the request's work.
 
     `asked` is a form, or the id of an intent. An intent or a version that this coalition does not hold passes.
     """
-    match asked:
+    match target:
         case bytes():
-            _require_intent_in_scope(core, worker, asked)
+            _require_intent_in_scope(core, worker, target)
         case StepRequest():
-            _require_step_in_scope(core, worker, asked)
+            _require_step_in_scope(core, worker, target)
         case LaunchRequest():
-            for unit in (*asked.steps, *asked.later):
-                _require_step_in_scope(core, worker, build_step_request(asked, unit))
+            for unit in (*target.steps, *target.later):
+                _require_step_in_scope(core, worker, build_step_request(target, unit))
         case StartRequest() | DiscardRequest() | MaterializationRequest():
-            _require_outputs_in_scope(core, worker, asked)
+            _require_outputs_in_scope(core, worker, target)
         case ReadRequest(intent=""):
-            _require_assets_in_scope(core, worker, (asked.asset,))
-            _require_environment_in_scope(worker, asked.realm or worker.realm)
+            _require_assets_in_scope(core, worker, (target.asset,))
+            _require_environment_in_scope(worker, target.realm or worker.realm)
         case ReadRequest() | FailureRequest():
             # The node admits only the inputs that the intent names.
-            _require_intent_in_scope(core, worker, parse_hex_id(asked.intent, "intent"))
+            _require_intent_in_scope(core, worker, parse_hex_id(target.intent, "intent"))
         case CheckRequest() | PublicationRequest() | ReleaseRequest() | DeletionRequest():
-            _require_version_in_scope(core, worker, parse_hex_id(asked.actuation, "actuation"))
+            _require_version_in_scope(core, worker, parse_hex_id(target.actuation, "actuation"))
         case PooledQueryRequest():
-            _require_assets_in_scope(core, worker, (f"{POOLED}/{asked.table}/any",))
+            _require_assets_in_scope(core, worker, (f"{POOLED}/{target.table}/any",))
             _require_environment_in_scope(worker, PRODUCTION)
         case RefusalRequest():
-            _require_refusal_in_scope(core, worker, asked)
+            _require_refusal_in_scope(core, worker, target)
         case AbandonRunRequest() | HeldRun():
             _require_held_run_in_scope(
-                core, worker, asked if isinstance(asked, HeldRun) else find_held_run(core, asked.run)
+                core, worker, target if isinstance(target, HeldRun) else find_held_run(core, target.run)
             )
         case _:
             # A form without a case of its own is a mistake of a route. Nobody may get through by it.
-            raise TypeError(f"no worker scope check is defined for {type(asked).__name__}")
+            raise TypeError(f"no worker scope check is defined for {type(target).__name__}")
 
 
-def is_within_token_scope(core: CoalitionCore, worker: WorkerToken, asked: object) -> bool:
+def is_within_token_scope(core: CoalitionCore, worker: WorkerToken, target: object) -> bool:
     try:
-        require_within_token_scope(core, worker, asked)
+        require_within_token_scope(core, worker, target)
     except RequestRefusedError:
         return False
     return True
 
 
 def _require_outputs_in_scope(
-    core: CoalitionCore, worker: WorkerToken, asked: StartRequest | DiscardRequest | MaterializationRequest
+    core: CoalitionCore, worker: WorkerToken, target: StartRequest | DiscardRequest | MaterializationRequest
 ) -> None:
-    for form in (asked, *asked.also) if isinstance(asked, MaterializationRequest) else (asked,):
-        _require_intent_in_scope(core, worker, parse_hex_id(form.intent, "intent"))
-        _require_assets_in_scope(core, worker, (form.asset,))
+    for request in (target, *target.also) if isinstance(target, MaterializationRequest) else (target,):
+        _require_intent_in_scope(core, worker, parse_hex_id(request.intent, "intent"))
+        _require_assets_in_scope(core, worker, (request.asset,))
 
 
-def _require_step_in_scope(core: CoalitionCore, worker: WorkerToken, form: StepRequest) -> None:
-    if form.outputs and not is_covered_by_audit_mode(core, form) and is_governed(core, form):
-        _require_assets_in_scope(core, worker, (output.asset for output in form.outputs))
-        _require_environment_in_scope(worker, predict_environment(core, form.credential, form.ticket))
+def _require_step_in_scope(core: CoalitionCore, worker: WorkerToken, request: StepRequest) -> None:
+    if request.outputs and not is_covered_by_audit_mode(core, request) and is_governed(core, request):
+        _require_assets_in_scope(core, worker, (output.asset for output in request.outputs))
+        _require_environment_in_scope(worker, predict_environment(core, request.credential, request.ticket))
 
 
 def _require_intent_in_scope(core: CoalitionCore, worker: WorkerToken, intent: bytes) -> None:
     """The token must cover all outputs, and the credential's realm. The route reports an unknown intent."""
-    record = core.holdings.get(intent, Intent)
+    record = core.record_set.get(intent, Intent)
     if record is None:
         return
     _require_assets_in_scope(core, worker, (group.asset for group in record.body.classes))
-    credential = core.holdings.get(record.body.credential, Credential)
+    credential = core.record_set.get(record.body.credential, Credential)
     # In a less harmful way the work has another realm than its credential.
     _require_environment_in_scope(
         worker, get_credential_environment(credential.body) if credential is not None else record.header.realm
@@ -112,16 +112,16 @@ def _require_intent_in_scope(core: CoalitionCore, worker: WorkerToken, intent: b
 
 
 def _require_version_in_scope(core: CoalitionCore, worker: WorkerToken, version: bytes) -> None:
-    record = core.holdings.get(version, MaterializationRecord)
+    record = core.record_set.get(version, MaterializationRecord)
     if record is not None:
         _require_assets_in_scope(core, worker, (record.body.asset,))
         _require_intent_in_scope(core, worker, record.body.intent)
 
 
-def _require_held_run_in_scope(core: CoalitionCore, worker: WorkerToken, held: HeldRun | None) -> None:
-    if held is None:
+def _require_held_run_in_scope(core: CoalitionCore, worker: WorkerToken, run: HeldRun | None) -> None:
+    if run is None:
         return
-    for step in held.steps:
+    for step in run.steps:
         if step.intent:
             _require_intent_in_scope(core, worker, bytes.fromhex(step.intent))
         else:
@@ -129,21 +129,21 @@ def _require_held_run_in_scope(core: CoalitionCore, worker: WorkerToken, held: H
             _require_environment_in_scope(worker, step.realm)
 
 
-def _require_refusal_in_scope(core: CoalitionCore, worker: WorkerToken, form: RefusalRequest) -> None:
+def _require_refusal_in_scope(core: CoalitionCore, worker: WorkerToken, request: RefusalRequest) -> None:
     """The token must cover the outputs, and each known input that the worker's intents of the run do not name."""
-    _require_assets_in_scope(core, worker, form.assets)
-    known = _collect_run_inputs(core, worker, form.run) if form.inputs else frozenset[bytes]()
-    for read in form.inputs:
-        version = core.holdings.get(parse_hex_id(read.actuation, "actuation"), MaterializationRecord)
-        if version is not None and version.id not in known:
+    _require_assets_in_scope(core, worker, request.assets)
+    run_inputs = _collect_run_inputs(core, worker, request.run) if request.inputs else frozenset[bytes]()
+    for read in request.inputs:
+        version = core.record_set.get(parse_hex_id(read.actuation, "actuation"), MaterializationRecord)
+        if version is not None and version.id not in run_inputs:
             _require_assets_in_scope(core, worker, (version.body.asset,))
 
 
 def _collect_run_inputs(core: CoalitionCore, worker: WorkerToken, run: str) -> frozenset[bytes]:
     # No other id belongs to a run, and the store could not look for it.
-    rows = core.store.list_intents(run=run[:RUN_CHARS]) if run.isprintable() else ()
+    rows = core.store.list_intents(run=run[:RUN_ID_CHARS_MAX]) if run.isprintable() else ()
     intents = (
-        core.holdings.get(row.intent, Intent)
+        core.record_set.get(row.intent, Intent)
         for row in rows
         if is_within_token_scope(core, worker, row.intent)
     )

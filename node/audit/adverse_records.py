@@ -30,10 +30,10 @@ from comity.attestation.state_machines.releases import COPY_DECLINED
 from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.messages.vouchers import build_voucher_rows
 from comity.node.store.history import StoredRecord
-from comity.protocol.bodies.contradictions import RULES
+from comity.protocol.bodies.contradictions import CONTRADICTION_RULES
 from comity.protocol.bodies.execution import PartitionGroup, Permit, Vote
 from comity.protocol.decision_inputs.code_reviews import AUTHORED, OUTCOMES
-from comity.protocol.decision_inputs.governance_index import TAKING_BACK
+from comity.protocol.decision_inputs.governance_index import REVOKING_KINDS
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import CHAIN_MAX
 from comity.protocol.serialization.name_escaping import unescape_asset_names
@@ -41,11 +41,22 @@ from comity.protocol.serialization.toml_values import format_utc_timestamp
 from comity.protocol.serialization.verified import AnyRecord
 
 RelatedRecordLookup = Callable[[bytes], Sequence[StoredRecord]]
-ADVERSE: Final = ("revocation", "suspension", "actuation", "observation", "verification", "misbehaviour")
+ADVERSE_RECORD_KINDS: Final = (
+    "revocation",
+    "suspension",
+    "actuation",
+    "observation",
+    "verification",
+    "misbehaviour",
+)
 """The kinds of records that can be adverse."""
-_REPORTED: Final = ("actuation", "observation", "intent")
+_REPORTABLE_KINDS: Final = ("actuation", "observation", "intent")
 """The kinds of records about which voters weigh a report."""
-_BY_KIND: Final = {"revocation": "revoked", "suspension": "suspended", "misbehaviour": "contradicted"}
+_EVENT_BY_RECORD_KIND: Final = {
+    "revocation": "revoked",
+    "suspension": "suspended",
+    "misbehaviour": "contradicted",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,38 +92,42 @@ class AdverseFinding:
 
     def format_sentence(self, past: GovernanceHistory) -> str:
         """Return the finding as a sentence that begins in lowercase."""
-        body, header, words = self.record.body, self.record.header, past.wording
+        body, header, messages = self.record.body, self.record.header, past.wording
         reason, since = getattr(body, "reason", ""), getattr(body, "compromised_since", 0)
         kind = self.target.header.kind
         is_withdrawn = self.what == "revoked" and kind in ("observation", "intent", "offer")
-        what, has_reason = "withdrawn" if is_withdrawn else self.what, reason not in ("", "withdrawn")
-        return words(
+        event, has_reason = "withdrawn" if is_withdrawn else self.what, reason not in ("", "withdrawn")
+        return messages(
             "adverse.sentence",
             record=_describe_record(self.target, past),
-            event=words.sections["event"].get(what) or words("adverse.event", what=what),
+            event=messages.sections["event"].get(event) or messages("adverse.event", what=event),
             at=format_utc_timestamp(header.at),
             member=header.member,
-            until=words("adverse.until", at=format_utc_timestamp(body.until)) if what == "suspended" else "",
-            reason=words("adverse.reason", reason=reason.replace("_", " ")) if has_reason else "",
-            stolen=words("adverse.stolen", at=format_utc_timestamp(since)) if since else "",
+            until=messages("adverse.until", at=format_utc_timestamp(body.until))
+            if event == "suspended"
+            else "",
+            reason=messages("adverse.reason", reason=reason.replace("_", " ")) if has_reason else "",
+            stolen=messages("adverse.stolen", at=format_utc_timestamp(since)) if since else "",
         )
 
 
 def _describe_record(record: StoredRecord, past: GovernanceHistory) -> str:
-    kind, short, words = record.header.kind, record.id.hex()[:16], past.wording
+    kind, short_id, messages = record.header.kind, record.id.hex()[:16], past.wording
     if kind == "credential":
-        return words("record.credential", holder=past.describe_credential_holder(record.id)[0])
+        return messages("record.credential", holder=past.describe_credential_holder(record.id)[0])
     if kind == "offer":
-        return words("record.offer", id=short, table=record.body.table)
+        return messages("record.offer", id=short_id, table=record.body.table)
     if kind == "actuation":
-        return words("record.version", id=short, asset=unescape_asset_names(record.body.asset))
+        return messages("record.version", id=short_id, asset=unescape_asset_names(record.body.asset))
     if kind == "observation" and record.body.claim in OUTCOMES:
         key = "record.authorship" if record.body.claim == AUTHORED else "record.review"
-        return words(key, id=short, signer=past.describe_signer(record))
-    if kind == "observation" and (who := past.describe_approver(record)):
+        return messages(key, id=short_id, signer=past.describe_signer(record))
+    if kind == "observation" and (approver := past.describe_approver(record)):
         is_decline = record.body.claim in (DECLINED, COPY_DECLINED)
-        return words("record.decline" if is_decline else "record.approval", name=who)
-    return words("record.other", kind=words.format_name("kind", kind), id=short, member=record.header.member)
+        return messages("record.decline" if is_decline else "record.approval", name=approver)
+    return messages(
+        "record.other", kind=messages.format_name("kind", kind), id=short_id, member=record.header.member
+    )
 
 
 class _LazyVerifiedRecords(dict[bytes, Any]):
@@ -137,11 +152,11 @@ class AdverseRecordFinder:
     """Finds the adverse records that count. `against` returns all that name a record, whoever wrote them."""
 
     def __init__(self, past: GovernanceHistory, against: RelatedRecordLookup) -> None:
-        self._past, self._against = past, against
+        self._past, self._lookup_related_records = past, against
         self._directory: KeyDirectory | None = None
-        self._links: dict[bytes, AnyRecord] = {}
-        self._of_record: dict[bytes, list[AdverseFinding]] = {}
-        self._of_authority: dict[bytes, list[AdverseFinding]] = {}
+        self._verified_authorities: dict[bytes, AnyRecord] = {}
+        self._findings_by_record: dict[bytes, list[AdverseFinding]] = {}
+        self._findings_by_authority: dict[bytes, list[AdverseFinding]] = {}
 
     def find_adverse_records(self, records: Iterable[StoredRecord | None], at: int) -> list[AdverseFinding]:
         """The findings on some records and on the authority over their keys, the oldest first.
@@ -166,26 +181,32 @@ class AdverseRecordFinder:
 
     def list_counted_code_statements(self, votes: Iterable[StoredRecord]) -> list[ValidCodeStatements]:
         """For each class: the statements about code that all of some votes counted. Empty if a record is missing."""
-        held = _LazyVerifiedRecords(self._find_verified)
+        verified_records = _LazyVerifiedRecords(self._find_verified)
         try:
-            different = {(vote.body.ask, vote.body.adverse): vote for vote in votes}.values()
+            distinct_votes = {(vote.body.ask, vote.body.adverse): vote for vote in votes}.values()
             return find_common_code_statements(
                 build_vote_context(
-                    held[vote.id].as_type(Vote), held, self._past.build_epoch_governance(vote.body.epoch)
+                    verified_records[vote.id].as_type(Vote),
+                    verified_records,
+                    self._past.build_epoch_governance(vote.body.epoch),
                 )
-                for vote in different
+                for vote in distinct_votes
             )
         except (KeyError, DecodeError):
             return []
 
     def format_permit_vouchers(self, permit: Permit, group: PartitionGroup) -> Iterator[str]:
         """The vouchers that a permit rests on for one class, as the field `vouched_by` has them."""
-        ask = self._past.find(permit.ask) if self._past.recognizes_other_coalitions(permit.epoch) else None
-        if ask is None:
+        vote_request = (
+            self._past.find(permit.ask) if self._past.recognizes_other_coalitions(permit.epoch) else None
+        )
+        if vote_request is None:
             return
-        held = _LazyVerifiedRecords(self._find_verified)
+        verified_records = _LazyVerifiedRecords(self._find_verified)
         for row in build_voucher_rows(
-            list_vouched_origins(permit, [group], held.get, self._past.build_epoch_governance(permit.epoch))
+            list_vouched_origins(
+                permit, [group], verified_records.get, self._past.build_epoch_governance(permit.epoch)
+            )
         ):
             asset, signers = unescape_asset_names(row["asset"]), " ".join(row["signers"])
             yield self._past.wording(
@@ -199,11 +220,11 @@ class AdverseRecordFinder:
     def _get_authority_findings(self, authority: bytes | None) -> list[AdverseFinding]:
         if authority is None:
             return []
-        if authority not in self._of_authority:
-            self._of_authority[authority] = [
+        if authority not in self._findings_by_authority:
+            self._findings_by_authority[authority] = [
                 f for link in self._list_authority_chain(authority) for f in self._get_record_findings(link)
             ]
-        return self._of_authority[authority]
+        return self._findings_by_authority[authority]
 
     def _list_authority_chain(self, authority: bytes | None) -> list[StoredRecord]:
         """A certificate, or a credential with those above it."""
@@ -214,58 +235,60 @@ class AdverseRecordFinder:
         return links
 
     def _get_record_findings(self, record: StoredRecord) -> list[AdverseFinding]:
-        if not self._against(record.id):
+        if not self._lookup_related_records(record.id):
             return []
-        if record.id not in self._of_record:
-            self._of_record[record.id] = list(self._iter_valid_objections(record))
-        return self._of_record[record.id]
+        if record.id not in self._findings_by_record:
+            self._findings_by_record[record.id] = list(self._iter_valid_objections(record))
+        return self._findings_by_record[record.id]
 
     def _iter_valid_objections(self, record: StoredRecord) -> Iterator[AdverseFinding]:
-        for objection in self._against(record.id):
+        for objection in self._lookup_related_records(record.id):
             adverse, target = self._verify_stored_record(objection), self._verify_stored_record(record)
             if adverse is None or target is None:
                 continue
             kind = objection.header.kind
             # Nodes store a proof by any other rule unchecked, whatever its header names.
-            if (kind == "misbehaviour" and objection.body.rule in RULES) or is_effective_revocation(
-                adverse, target, self._links, None
-            ):
-                yield AdverseFinding(objection, record, _BY_KIND[kind], (objection.id,))
+            if (
+                kind == "misbehaviour" and objection.body.rule in CONTRADICTION_RULES
+            ) or is_effective_revocation(adverse, target, self._verified_authorities, None):
+                yield AdverseFinding(objection, record, _EVENT_BY_RECORD_KIND[kind], (objection.id,))
             elif kind == "actuation":
                 if target.header.kind == kind and adverse.member == target.member:
                     yield AdverseFinding(objection, record, str(objection.header.outcome), (objection.id,))
-            elif is_report(adverse) and target.header.kind in _REPORTED:
+            elif is_report(adverse) and target.header.kind in _REPORTABLE_KINDS:
                 rules = self._find_rules_allowing_report(adverse, target)
-                what = "marked" if is_taint_report(adverse, target) else str(objection.header.outcome)
+                event = "marked" if is_taint_report(adverse, target) else str(objection.header.outcome)
                 if target.header.kind == "actuation" and is_out_of_date_report(objection.body):
-                    what = OUT_OF_DATE
+                    event = OUT_OF_DATE
                 if rules:
                     yield AdverseFinding(
-                        objection, record, what, (objection.id, *(rule.id for rule in rules))
+                        objection, record, event, (objection.id, *(rule.id for rule in rules))
                     )
 
     def _find_rules_allowing_report(self, report: AnyRecord, target: AnyRecord) -> list[StoredRecord]:
         """The newest taxonomy and policies; empty if they disallow the report, or it or its authority is taken back."""
         rules = self._past.get_latest_policy_records()
-        for step in trace_report_credentials(report, self._links):
+        for link in trace_report_credentials(report, self._verified_authorities):
             adverse = (
                 self._verify_stored_record(record)
-                for record in self._against(step.id)
-                if record.header.kind in TAKING_BACK
+                for record in self._lookup_related_records(link.id)
+                if record.header.kind in REVOKING_KINDS
             )
             if any(
-                record and is_effective_revocation(record, step, self._links, self._past.now)
+                record and is_effective_revocation(record, link, self._verified_authorities, self._past.now)
                 for record in adverse
             ):
                 return []
         if not rules:
             return []
         observers = frozenset[str](name for policy in rules[1:] for name in policy.body.observers)
-        speakers = ReportingRights(self._past.get_latest_epoch(), rules[0].body, observers, self._links)
-        return rules if may_report(report, target, speakers) else []
+        reporting_rights = ReportingRights(
+            self._past.get_latest_epoch(), rules[0].body, observers, self._verified_authorities
+        )
+        return rules if may_report(report, target, reporting_rights) else []
 
-    def _find_verified(self, wanted: bytes) -> AnyRecord | None:
-        record = self._past.find(wanted)
+    def _find_verified(self, record_id: bytes) -> AnyRecord | None:
+        record = self._past.find(record_id)
         return self._verify_stored_record(record) if record else None
 
     def _verify_stored_record(self, record: StoredRecord) -> AnyRecord | None:
@@ -276,11 +299,11 @@ class AdverseRecordFinder:
                 self._directory.add_member_keys(epoch.members)
         try:
             for link in reversed(self._list_authority_chain(record.authority)):
-                if link.id not in self._links:
-                    self._links[link.id] = verify_record(
+                if link.id not in self._verified_authorities:
+                    self._verified_authorities[link.id] = verify_record(
                         link.to_signed_record(), self._directory, verified_before=True
                     )
-                    self._directory.add_certified_key(self._links[link.id])
+                    self._directory.add_certified_key(self._verified_authorities[link.id])
             return verify_record(record.to_signed_record(), self._directory, verified_before=True)
         except (DecodeError, VerificationError):
             return None

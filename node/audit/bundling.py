@@ -41,8 +41,8 @@ class ReportBundleBuilder:
         self, store: HistoryReader, past: GovernanceHistory, fetch: Callable[[Sequence[bytes]], None]
     ) -> None:
         self._store, self._past, self._fetch = store, past, fetch
-        self.unproved: set[bytes] = set()
-        self.fetches = 0
+        self.unprovable: set[bytes] = set()
+        self.fetch_count = 0
         stored = {
             epoch.to_signed_record().header.number: epoch for epoch in store.list_governance_records("epoch")
         }
@@ -68,45 +68,45 @@ class ReportBundleBuilder:
 
     def _split_into_bundles(self, targets: Sequence[bytes]) -> Iterator[tuple[Sequence[bytes], RecordsById]]:
         try:
-            held, missing = self._collect_dependencies(targets)
-            if unasked := sorted(missing - self.unproved):
-                self.fetches += 1
-                self._fetch(unasked)
-                held, missing = self._collect_dependencies(targets)
+            records, missing = self._collect_dependencies(targets)
+            if ids_to_fetch := sorted(missing - self.unprovable):
+                self.fetch_count += 1
+                self._fetch(ids_to_fetch)
+                records, missing = self._collect_dependencies(targets)
             if missing:
-                self.unproved |= missing
+                self.unprovable |= missing
                 targets = self._filter_provable_targets(targets)
-                held, _ = self._collect_dependencies(targets)
+                records, _ = self._collect_dependencies(targets)
         except _BundleTooLargeError:
             if len(targets) == 1:
-                self.unproved.update(targets)
+                self.unprovable.update(targets)
             else:
                 yield from self._split_into_bundles(targets[: len(targets) // 2])
                 yield from self._split_into_bundles(targets[len(targets) // 2 :])
             return
         if targets:
-            yield targets, held
+            yield targets, records
 
     def _collect_dependencies(self, targets: Iterable[bytes]) -> tuple[RecordsById, set[bytes]]:
         """The dependencies of targets, with the rules of their epochs, and the ids of those that are missing."""
-        held, missing, size = RecordsById(), set[bytes](), 0
+        records, missing, size = RecordsById(), set[bytes](), 0
 
-        def add_with_dependencies(wanted: Iterable[bytes]) -> None:
+        def add_with_dependencies(record_ids: Iterable[bytes]) -> None:
             nonlocal size
-            for record_id, record in self._iter_dependency_closure(wanted, ()):
+            for record_id, record in self._iter_dependency_closure(record_ids, ()):
                 if record is None:
                     missing.add(record_id)
                     continue
-                held[record_id] = record
+                records[record_id] = record
                 size += len(record.parts[0]) + len(record.parts[2])
-                if size > BYTES_MAX or len(held) > BUNDLE_RECORDS_MAX // 2:
+                if size > BYTES_MAX or len(records) > BUNDLE_RECORDS_MAX // 2:
                     raise _BundleTooLargeError
 
         add_with_dependencies(targets)
-        used = {record.body.epoch for record in held.values() if record.header.kind == "vote"}
+        used_epochs = {record.body.epoch for record in records.values() if record.header.kind == "vote"}
         governing = [
-            self._past.governing.get(key)
-            for key in collect_taxonomy_and_policy_digests(self._past.epochs, used)
+            self._past.policy_records.get(key)
+            for key in collect_taxonomy_and_policy_digests(self._past.epochs, used_epochs)
         ]
         if None in governing:
             raise StoreError(
@@ -114,39 +114,39 @@ class ReportBundleBuilder:
                 " to a partner to fetch it, and then try again."
             )
         add_with_dependencies(record.id for record in governing if record is not None)
-        return held | self._commits, missing
+        return records | self._commits, missing
 
     def _iter_dependency_closure(
         self, targets: Iterable[bytes], skipped: Any
     ) -> Iterator[tuple[bytes, StoredRecord | None]]:
-        find, unproved = self._store.find, self.unproved
-        if unproved or skipped:
+        find, unprovable = self._store.find, self.unprovable
+        if unprovable or skipped:
             return cast("Any", iter_transitive_dependencies)(
-                targets, lambda i: None if i in unproved or i in skipped else find(i)
+                targets, lambda i: None if i in unprovable or i in skipped else find(i)
             )  # type: ignore[no-any-return]
         return cast("Any", iter_transitive_dependencies)(targets, find)  # type: ignore[no-any-return]
 
     def _filter_provable_targets(self, targets: Iterable[bytes]) -> list[bytes]:
         """The targets that lack no dependency. Adds the others to `unproved`, and visits a sound record only once."""
-        sound: set[bytes] = set()
+        complete_ids: set[bytes] = set()
         for target in targets:
             seen: set[bytes] = set()
-            for record_id, record in self._iter_dependency_closure((target,), sound):
-                if record is None and record_id not in sound:
-                    self.unproved.add(target)
+            for record_id, record in self._iter_dependency_closure((target,), complete_ids):
+                if record is None and record_id not in complete_ids:
+                    self.unprovable.add(target)
                     break
                 seen.add(record_id)
             else:
-                sound |= seen
-        return [target for target in targets if target not in self.unproved]
+                complete_ids |= seen
+        return [target for target in targets if target not in self.unprovable]
 
-    def encode_bundle(self, targets: Iterable[bytes], held: RecordsById) -> bytes:
+    def encode_bundle(self, targets: Iterable[bytes], records: RecordsById) -> bytes:
         """The bytes of a bundle. The fields are in the order of the canonical encoding."""
         return msgspec.msgpack.encode(
             {
                 "coalition": self._store.coalition,
                 "epochs": [epoch.encode() for epoch in self._epochs],
-                "records": [held[i].encode() for i in sorted(held)],
+                "records": [records[i].encode() for i in sorted(records)],
                 "targets": sorted(targets),
                 "v": 1,
             }

@@ -23,9 +23,9 @@ from comity.node.audit.log_files import (
     read_record_ids,
 )
 from comity.node.audit.log_verdict import LogSummary, LogVerdict
-from comity.node.audit.signed_folder import STATEMENT, hash_file, verify_folder_statement
+from comity.node.audit.signed_folder import STATEMENT_FILE, hash_file, verify_folder_statement
 from comity.node.audit.statement import ReportStatement, read_report_statement
-from comity.node.audit.wording import NEWEST_FORM, load_wording
+from comity.node.audit.wording import NEWEST_FORMAT, load_wording
 from comity.node.audit.zip_extraction import extract_if_zipped
 from comity.node.store.history import HeaderSummary
 from comity.protocol.bodies.control_changes import get_int_parameter
@@ -33,7 +33,7 @@ from comity.protocol.errors import ConfigError, DecodeError, VerificationError
 from comity.protocol.limits import LATE_S
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
-GONE_NAMED_MAX: Final = 12
+LISTED_REMOVALS_MAX: Final = 12
 """Removed records that are named for each log: those of two decisions."""
 
 
@@ -44,12 +44,12 @@ class EarlierReport:
     name: Path
     folder: Path
     audit: ReportStatement
-    stated: LogManifest
+    manifest: LogManifest
     roots: Roots
 
     @property
     def digest(self) -> str:
-        return hash_file(self.folder / STATEMENT)
+        return hash_file(self.folder / STATEMENT_FILE)
 
 
 @contextmanager
@@ -98,24 +98,26 @@ def check_log_continuity(
     Raises:
         ConfigError: the two reports cannot be compared.
     """
-    seen = _compute_earlier_verdict(verdict, audit, earlier, progress)
-    stated, coverage, count = audit.log or LogManifest(), verdict.coverage, verdict.coverage.missing_count
-    for log in seen.logs:
+    earlier_verdict = _compute_earlier_verdict(verdict, audit, earlier, progress)
+    manifest, coverage, count = audit.log or LogManifest(), verdict.coverage, verdict.coverage.missing_count
+    for log in earlier_verdict.logs:
         roots = (
-            compute_merkle_roots(folder, stated, log.origin, [log.size]) if log.origin in stated.logs else {}
+            compute_merkle_roots(folder, manifest, log.origin, [log.size])
+            if log.origin in manifest.logs
+            else {}
         )
         if roots.get(log.size) != bytes.fromhex(log.root):
-            _add_discontinuity_findings(verdict, seen, log, folder, stated, earlier)
+            _add_discontinuity_findings(verdict, earlier_verdict, log, folder, manifest, earlier)
     if coverage.missing_count > count:
         return False
-    has_timeline = stated.headers is not None and stated.after is None
-    for record in (record for record in seen.records.values() if record.id not in verdict.records):
+    has_timeline = manifest.headers is not None and manifest.after is None
+    for record in (record for record in earlier_verdict.records.values() if record.id not in verdict.records):
         if has_timeline or record.header.kind == "observation":
-            described = _describe_record(record.id, record.header)
+            description = _describe_record(record.id, record.header)
             coverage.add_finding(
-                f"This report's timeline is missing {described}, which is in the earlier report."
+                f"This report's timeline is missing {description}, which is in the earlier report."
             )
-    size, made_at = earlier.stated.size, earlier.audit.made
+    size, made_at = earlier.manifest.size, earlier.audit.made
     add_late_records(verdict, folder, audit, [*verdict.marks, LogTimestamp(size, made_at)])
     if coverage.missing_count > count:
         return False
@@ -128,7 +130,7 @@ def check_log_continuity(
 
 def _describe_record(record: bytes, header: HeaderSummary | None) -> str:
     """Return a reference to a record. Comparisons are never stored in a report, so they use the newest wording."""
-    return load_wording(NEWEST_FORM).describe_record(header, record) if header else f"record {record.hex()}"
+    return load_wording(NEWEST_FORMAT).describe_record(header, record) if header else f"record {record.hex()}"
 
 
 def _compute_earlier_verdict(
@@ -140,85 +142,99 @@ def _compute_earlier_verdict(
             f"--after {earlier.name} is newer than the report being verified. Verify the newer report, and pass the"
             " older one to --after."
         )
-    named = (audit.log or LogManifest()).after
-    if named is not None and named != EarlierReportRef(earlier.digest, earlier.audit.made):
+    continued_report = (audit.log or LogManifest()).after
+    if continued_report is not None and continued_report != EarlierReportRef(
+        earlier.digest, earlier.audit.made
+    ):
         raise ConfigError(
             f"--after {earlier.name}: Comity cannot compare these reports. This short report can only be compared"
-            f" with the report that it continues, which is dated {format_utc_timestamp(named.made)}."
-            " Pass that report to --after, or"
+            " with the report that it continues, which is dated"
+            f" {format_utc_timestamp(continued_report.made)}. Pass that report to --after, or"
             " ask the operator for a full report."
         )
-    seen = compute_log_verdict(
+    earlier_verdict = compute_log_verdict(
         earlier.folder, earlier.audit, earlier.roots, read_report_rows(earlier.folder), progress
     )
-    nodes = [{log.node for log in logs if log.node} for logs in (seen.logs, verdict.logs)]
+    nodes = [{log.node for log in logs if log.node} for logs in (earlier_verdict.logs, verdict.logs)]
     if all(nodes) and nodes[0].isdisjoint(nodes[1]):
         raise ConfigError(
             f"--after {earlier.name} is a report from a different node ({min(nodes[0])}). Each node has its own log, so"
             " specify a report from the same node."
         )
-    return seen
+    return earlier_verdict
 
 
 def _add_discontinuity_findings(
     verdict: LogVerdict,
-    seen: LogVerdict,
+    earlier_verdict: LogVerdict,
     log: LogSummary,
     folder: Path,
-    stated: LogManifest,
+    manifest: LogManifest,
     earlier: EarlierReport,
 ) -> None:
     """Add that a log does not continue. Only two whole reports show which records are gone."""
-    add, text = (
+    add_finding, text = (
         verdict.coverage.add_finding,
         f"The log {log.origin} does not continue from the earlier report",
     )
     later = next((later for later in verdict.logs if later.origin == log.origin), None)
-    if stated.subtrees or earlier.stated.subtrees:
-        add(f"{text}. To identify the records that differ, compare two full reports instead of short ones.")
+    if manifest.subtrees or earlier.manifest.subtrees:
+        add_finding(
+            f"{text}. To identify the records that differ, compare two full reports instead of short ones."
+        )
         return
-    ids = (record for _, record in (read_record_ids(folder, stated, log.origin) if later else ()))
-    leaves = enumerate(read_record_ids(earlier.folder, earlier.stated, log.origin))
-    same = next((index for index, (_, record) in leaves if record != next(ids, b"")), 0)
-    what, gone = _find_removed_or_moved_records(
-        earlier.folder, earlier.stated, log.origin, same, folder, stated
+    ids = (record for _, record in (read_record_ids(folder, manifest, log.origin) if later else ()))
+    leaves = enumerate(read_record_ids(earlier.folder, earlier.manifest, log.origin))
+    common_count = next((index for index, (_, record) in leaves if record != next(ids, b"")), 0)
+    label, affected = _find_removed_or_moved_records(
+        earlier.folder, earlier.manifest, log.origin, common_count, folder, manifest
     )
-    why = _explain_discontinuity(verdict, seen, log, later, same, next(iter(gone.values()), None))
-    add(f"{text}: the two differ after the first {same} records. {why}")
-    for record, header in gone.items():
-        add(f"{what}: {_describe_record(record, header)}.")
+    explanation = _explain_discontinuity(
+        verdict, earlier_verdict, log, later, common_count, next(iter(affected.values()), None)
+    )
+    add_finding(f"{text}: the two differ after the first {common_count} records. {explanation}")
+    for record, header in affected.items():
+        add_finding(f"{label}: {_describe_record(record, header)}.")
 
 
 def _find_removed_or_moved_records(
-    earlier: Path, old: LogManifest, origin: str, same: int, folder: Path, new: LogManifest
+    earlier: Path, old: LogManifest, origin: str, common_count: int, folder: Path, new: LogManifest
 ) -> tuple[str, dict[bytes, HeaderSummary | None]]:
     """The first records of an earlier log that a report lacks, or else the first moved one, with words for which."""
-    with open_scratch_database("CREATE TABLE gone (id PRIMARY KEY)") as sets:
-        sets.executemany(
+    with open_scratch_database("CREATE TABLE gone (id PRIMARY KEY)") as database:
+        database.executemany(
             "INSERT OR IGNORE INTO gone VALUES (?)",
-            (leaf[1:] for leaf in islice(read_record_ids(earlier, old, origin), same, None)),
+            (leaf[1:] for leaf in islice(read_record_ids(earlier, old, origin), common_count, None)),
         )
         first = "SELECT id FROM gone ORDER BY rowid LIMIT ?"
-        moved = sets.execute(first, (1,)).fetchall()
-        sets.executemany("DELETE FROM gone WHERE id = ?", (leaf[1:] for leaf in read_record_ids(folder, new)))
-        lacking = sets.execute(first, (GONE_NAMED_MAX,)).fetchall()
-    gone: dict[bytes, HeaderSummary | None] = dict.fromkeys(record for (record,) in lacking or moved)
-    gone |= {record: header for _, record, header in read_record_headers(earlier, old) if record in gone}
-    return "Removed or changed" if lacking else "Moved to a different log position", gone
+        moved = database.execute(first, (1,)).fetchall()
+        database.executemany(
+            "DELETE FROM gone WHERE id = ?", (leaf[1:] for leaf in read_record_ids(folder, new))
+        )
+        removed = database.execute(first, (LISTED_REMOVALS_MAX,)).fetchall()
+    affected: dict[bytes, HeaderSummary | None] = dict.fromkeys(record for (record,) in removed or moved)
+    affected |= {
+        record: header for _, record, header in read_record_headers(earlier, old) if record in affected
+    }
+    return "Removed or changed" if removed else "Moved to a different log position", affected
 
 
 def _explain_discontinuity(
     verdict: LogVerdict,
-    seen: LogVerdict,
+    earlier_verdict: LogVerdict,
     old: LogSummary,
     new: LogSummary | None,
-    same: int,
+    common_count: int,
     first: HeaderSummary | None,
 ) -> str:
     """Say what the signed records show about a log that differs after its first `same` leaves."""
-    if new is not None and same < min(old.signed, new.signed):
+    if new is not None and common_count < min(old.signed, new.signed):
         return "The node signed two conflicting histories: the checkpoints in the two reports contradict each other."
-    begins = (record for record in verdict.iter_observations("log_begins") if record.id not in seen.records)
+    begins = (
+        record
+        for record in verdict.iter_observations("log_begins")
+        if record.id not in earlier_verdict.records
+    )
     for parameters in (record.body.parameters for record in begins):
         backup, restored = get_int_parameter(parameters, "backup"), get_int_parameter(parameters, "restored")
         if restored and (first is None or first.at >= backup - LATE_S):
@@ -233,7 +249,7 @@ def _explain_discontinuity(
         loss.body.parameters.get("log") == old.origin for loss in verdict.iter_observations("records_lost")
     ):
         return "The node signed a statement that it lost records from that log."
-    if same >= old.signed:
+    if common_count >= old.signed:
         return (
             "These records were not covered by a checkpoint in the earlier report. A node can lose such records if it"
             " is stopped by a power failure, and that is indistinguishable from deliberate removal."

@@ -6,10 +6,10 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-MARK: Final = "\ufeff"
+UTF8_BOM: Final = "\ufeff"
 """The mark by which spreadsheets know a file as UTF-8."""
-_SIGNS: Final = "=+\\-@\uff1d\uff0b\uff0d\uff20"
-_FORMULA: Final = re.compile(f'([\0;,\t\r\n][\\s"]*)(?=[{_SIGNS}])')
+_FORMULA_PREFIXES: Final = "=+\\-@\uff1d\uff0b\uff0d\uff20"
+_FORMULA: Final = re.compile(f'([\0;,\t\r\n][\\s"]*)(?=[{_FORMULA_PREFIXES}])')
 """The beginning of a formula in a cell, or behind a sign at which a spreadsheet of some language splits cells."""
 
 

@@ -8,17 +8,17 @@ from typing import Final
 
 import msgspec
 
-from comity.node.audit.csv_escaping import MARK, format_csv_line
+from comity.node.audit.csv_escaping import UTF8_BOM, format_csv_line
 from comity.node.audit.legacy.formats import LAST_COLUMNS
 from comity.node.audit.rows import OUTCOMES, ReportRow, describe_row
 from comity.node.audit.signed_folder import build_folder_error, decode_report_json
-from comity.node.audit.statement import LINES, ReportStatement
+from comity.node.audit.statement import JSONL_FILE, ReportStatement
 from comity.node.client.json_values import to_json_value
 from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.governance import Epoch
 from comity.protocol.limits import BUNDLE_BYTES_MAX
 
-RULE_KINDS: Final = ("taxonomy", "policy", "owner_policy")
+POLICY_RECORD_KINDS: Final = ("taxonomy", "policy", "owner_policy")
 
 
 def finalize_row(audit: ReportStatement, row: ReportRow, bundle: str, rows_withheld: int) -> ReportRow:
@@ -37,7 +37,7 @@ def _get_column_names(audit: ReportStatement) -> tuple[str, ...]:
 
 
 def encode_csv_header(audit: ReportStatement) -> bytes:
-    return (MARK + format_csv_line(_get_column_names(audit))).encode()
+    return (UTF8_BOM + format_csv_line(_get_column_names(audit))).encode()
 
 
 def encode_csv_row(audit: ReportStatement, row: ReportRow) -> bytes:
@@ -57,7 +57,7 @@ def get_row_key(row: ReportRow) -> tuple[str, str, str]:
 def iter_policy_files(records: Iterable[StoredRecord]) -> Iterator[tuple[str, bytes]]:
     """The texts of the taxonomies and policies among some records, each with its path."""
     for record in records:
-        if record.header.kind in RULE_KINDS:
+        if record.header.kind in POLICY_RECORD_KINDS:
             name, value = (
                 _format_policy_path(record.header.kind, record.header.body.digest),
                 to_json_value(record.body),
@@ -96,11 +96,11 @@ def list_policy_paths_by_epoch(epochs: Iterable[Epoch], used: Collection[int | N
 
 
 def read_report_rows(folder: Path) -> Iterator[ReportRow]:
-    with (folder / LINES).open("rb") as file:
+    with (folder / JSONL_FILE).open("rb") as file:
         for number, line in enumerate(iter(lambda: file.readline(BUNDLE_BYTES_MAX), b""), 1):
-            row = decode_report_json(line, ReportRow, f"line {number} of {LINES}")
+            row = decode_report_json(line, ReportRow, f"line {number} of {JSONL_FILE}")
             if row.outcome not in OUTCOMES:
                 raise build_folder_error(
-                    f"line {number} of {LINES} has the unrecognized outcome {row.outcome!r:.80}"
+                    f"line {number} of {JSONL_FILE} has the unrecognized outcome {row.outcome!r:.80}"
                 )
             yield row

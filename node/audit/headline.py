@@ -54,23 +54,23 @@ class Headline:
 
 def build_headline(audit: ReportStatement, verdict: LogVerdict, unproved: int) -> Headline:
     """The headline of a report in which no bundle proves `unproved` rows."""
-    words = audit.wording
-    against: dict[HeadlineQuestion, list[str]] = {part: [] for part in get_args(HeadlineQuestion)}
+    wording = audit.wording
+    objections: dict[HeadlineQuestion, list[str]] = {part: [] for part in get_args(HeadlineQuestion)}
     if count := verdict.coverage.missing_count:
-        against = {part: [words("headline.findings", count=count)] for part in against}
+        objections = {part: [wording("headline.findings", count=count)] for part in objections}
     for doubt in verdict.list_all_doubts():
         for part in doubt.parts:
-            against[part].append(label_if_operator_claim(doubt.text, audit))
-    against["whole"] += verdict.gaps
+            objections[part].append(label_if_operator_claim(doubt.text, audit))
+    objections["whole"] += verdict.gaps
     if unproved:
-        against["whole"].append(words("headline.unproved", count=unproved))
-    enforced = _build_headline_result(words, "enforced", against, _explain_enforced_result(audit))
-    rows = words("headline.all_rows" if audit.must_include_all_rows else "headline.chosen_rows")
-    log = words("headline.whole_witnessed" if verdict.confirmation.until else "headline.whole_unwitnessed")
-    whole = _build_headline_result(words, "whole", against, f"{log} {rows}")
-    witnessed = _build_witnessed_result(audit, verdict, against["witnessed"])
+        objections["whole"].append(wording("headline.unproved", count=unproved))
+    enforced = _build_headline_result(wording, "enforced", objections, _explain_enforced_result(audit))
+    rows = wording("headline.all_rows" if audit.must_include_all_rows else "headline.chosen_rows")
+    log = wording("headline.whole_witnessed" if verdict.confirmation.until else "headline.whole_unwitnessed")
+    whole = _build_headline_result(wording, "whole", objections, f"{log} {rows}")
+    witnessed = _build_witnessed_result(audit, verdict, objections["witnessed"])
     answers = enforced, whole, witnessed
-    if any(against.values()):
+    if any(objections.values()):
         return Headline(answers, "warning")
     if _is_self_reported(verdict):
         return Headline(answers, "calm")
@@ -90,9 +90,12 @@ def _explain_enforced_result(audit: ReportStatement) -> str:
 
 
 def _build_headline_result(
-    words: Wording, part: HeadlineQuestion, against: dict[HeadlineQuestion, list[str]], otherwise: str
+    wording: Wording,
+    part: HeadlineQuestion,
+    objections: dict[HeadlineQuestion, list[str]],
+    success_reason: str,
 ) -> HeadlineResult:
-    return HeadlineResult(words, part, not against[part], against[part] or [otherwise])
+    return HeadlineResult(wording, part, not objections[part], objections[part] or [success_reason])
 
 
 def _is_self_reported(verdict: LogVerdict) -> bool:
@@ -109,99 +112,101 @@ def _list_lagging_witnesses(audit: ReportStatement, verdict: LogVerdict) -> list
 
 
 def _build_witnessed_result(
-    audit: ReportStatement, verdict: LogVerdict, against: list[str]
+    audit: ReportStatement, verdict: LogVerdict, objections: list[str]
 ) -> HeadlineResult:
     until, last = verdict.confirmation.until, audit.question.before - 1
-    latest, words = max(until.values(), default=0), audit.wording
-    if against:
-        return HeadlineResult(words, "witnessed", is_yes=False, reasons=against)
+    latest, wording = max(until.values(), default=0), audit.wording
+    if objections:
+        return HeadlineResult(wording, "witnessed", is_yes=False, reasons=objections)
     if confirming := [name for name, at in until.items() if at >= max(last, 1)]:
-        text = words("headline.cosigned", names=", ".join(confirming))
-        if behind := _list_lagging_witnesses(audit, verdict):
-            text += " " + words("headline.not_cosigned", names=", ".join(behind))
-        return HeadlineResult(words, "witnessed", is_yes=True, reasons=[text], until=latest)
+        text = wording("headline.cosigned", names=", ".join(confirming))
+        if lagging := _list_lagging_witnesses(audit, verdict):
+            text += " " + wording("headline.not_cosigned", names=", ".join(lagging))
+        return HeadlineResult(wording, "witnessed", is_yes=True, reasons=[text], until=latest)
     if _is_self_reported(verdict):
-        text, latest = words("headline.one_member"), 0
+        text, latest = wording("headline.one_member"), 0
     elif latest:
-        text = words("headline.rest_unconfirmed")
+        text = wording("headline.rest_unconfirmed")
     elif until:
-        text = words("headline.period_unconfirmed")
+        text = wording("headline.period_unconfirmed")
     else:
-        text = words("headline.no_cosignature")
-    return HeadlineResult(words, "witnessed", is_yes=False, reasons=[text], until=latest)
+        text = wording("headline.no_cosignature")
+    return HeadlineResult(wording, "witnessed", is_yes=False, reasons=[text], until=latest)
 
 
 def label_if_operator_claim(text: str, audit: ReportStatement) -> str:
     """A finding or a doubt, marked if the operator has written it."""
     coverage = audit.coverage
-    is_stated = text in coverage.missing or text in coverage.uncovered or text in coverage.restore_notes
-    return audit.wording("headline.attributed", text=text) if is_stated else text
+    is_operator_claim = (
+        text in coverage.missing or text in coverage.uncovered or text in coverage.restore_notes
+    )
+    return audit.wording("headline.attributed", text=text) if is_operator_claim else text
 
 
 def describe_filters(audit: ReportStatement) -> Iterator[str]:
     """Yield a line for each condition of a report's filter."""
-    words = audit.wording
-    for field, name in words.sections["filter"].items():
+    wording = audit.wording
+    for field, name in wording.sections["filter"].items():
         if values := getattr(audit.question, field):
-            yield words("page.filter", name=name, values=words("page.either").join(values))
+            yield wording("page.filter", name=name, values=wording("page.either").join(values))
 
 
 def describe_limitations(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
     """The limits of a report, for its first screen."""
-    words = audit.wording
-    yield words("limits.outside")
-    yield words("limits.others")
+    wording = audit.wording
+    yield wording("limits.outside")
+    yield wording("limits.others")
     if earlier := (audit.log or LogManifest()).after:
-        yield words("limits.earlier", at=format_utc_timestamp(earlier.made))
+        yield wording("limits.earlier", at=format_utc_timestamp(earlier.made))
     hidden = [
-        words("limits.unlogged"),
-        words("limits.unwitnessed" if verdict.confirmation.until else "limits.rewritten"),
+        wording("limits.unlogged"),
+        wording("limits.unwitnessed" if verdict.confirmation.until else "limits.rewritten"),
     ]
     if not audit.must_include_all_rows:
-        hidden.append(words("limits.rows"))
+        hidden.append(wording("limits.rows"))
     if _omits_earlier_headers(audit):
-        hidden.append(words("limits.past"))
+        hidden.append(wording("limits.past"))
     if not verdict.confirmation.is_alone:
-        hidden.append(words("limits.partners"))
-    hidden.append(words("limits.findings"))
-    yield words("limits.hidden", items="; ".join(hidden))
+        hidden.append(wording("limits.partners"))
+    hidden.append(wording("limits.findings"))
+    yield wording("limits.hidden", items="; ".join(hidden))
 
 
 def describe_log_evidence(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
     """How far the log is proved, and by whom."""
-    stated, confirmation, words = audit.log or LogManifest(), verdict.confirmation, audit.wording
+    manifest, confirmation, wording = audit.log or LogManifest(), verdict.confirmation, audit.wording
     if not verdict.logs:
-        yield words("proof.no_log")
+        yield wording("proof.no_log")
         return
     if verdict.shows != "ids" and not verdict.coverage.missing_count:
-        yield words("proof.rows" if verdict.shows == "rows" else "proof.records")
+        yield wording("proof.rows" if verdict.shows == "rows" else "proof.records")
     if verdict.has_losses:
-        yield words("proof.losses")
-    if stated.after is None:
-        yield words("proof.all_ids")
+        yield wording("proof.losses")
+    if manifest.after is None:
+        yield wording("proof.all_ids")
     else:
-        yield words("proof.short", at=format_utc_timestamp(stated.after.made))
+        yield wording("proof.short", at=format_utc_timestamp(manifest.after.made))
     for name, until in confirmation.until.items():
         is_member = any(mark.member == name for mark in verdict.marks)
-        who = words("proof.member" if is_member else "proof.named_key", name=name)
-        yield words(
+        who = wording("proof.member" if is_member else "proof.named_key", name=name)
+        yield wording(
             "proof.witnessed_until" if until else "proof.witnessed_undated",
             witness=who,
             at=format_utc_timestamp(until),
         )
     for key in confirmation.unconfirmed:
-        yield words("proof.unconfirmed", key=key)
-    node = verdict.logs[-1].node.removeprefix("spiffe://") or words("proof.the_node")
-    if begun := [record.header.at for record in verdict.iter_observations("log_begins")]:
-        yield words("proof.began", at=format_utc_timestamp(begun[0]))
-    yield words("proof.size", node=node, size=stated.size, unwitnessed=verdict.unwitnessed)
+        yield wording("proof.unconfirmed", key=key)
+    node = verdict.logs[-1].node.removeprefix("spiffe://") or wording("proof.the_node")
+    if start_times := [record.header.at for record in verdict.iter_observations("log_begins")]:
+        yield wording("proof.began", at=format_utc_timestamp(start_times[0]))
+    yield wording("proof.size", node=node, size=manifest.size, unwitnessed=verdict.unwitnessed)
     yield from verdict.remarks
     if verdict.late_count:
-        yield words("proof.late_count", count=verdict.late_count)
+        yield wording("proof.late_count", count=verdict.late_count)
     for late in verdict.late:
-        yield words(
+        yield wording(
             "proof.late",
-            kind=words.format_name("kind", late.kind),
+            kind=wording.format_name("kind", late.kind),
             id=late.record[:16],
             member=late.member,
             at=format_utc_timestamp(late.at),

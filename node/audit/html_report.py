@@ -23,7 +23,7 @@ from comity.node.audit.headline import (
     list_witness_notes,
 )
 from comity.node.audit.log_verdict import LogVerdict
-from comity.node.audit.row_counts import TOTALS, RowTally
+from comity.node.audit.row_counts import DEFAULT_GROUPINGS, RowTally
 from comity.node.audit.rows import OUTCOMES, ReportRow
 from comity.node.audit.statement import ReportStatement
 from comity.node.audit.templates import Requirement
@@ -35,7 +35,7 @@ GROUPS_MAX: Final = 50
 """Lines of a table that counts rows."""
 DAYS_MAX: Final = 93
 """A longer time is drawn by months."""
-_COLOURS: Final = {
+_COLOR_ALIASES: Final = {
     "result_waits": "defer",
     "deleted": "withdrawn",
     "looked": "voted",
@@ -44,8 +44,8 @@ _COLOURS: Final = {
     "result_declined": "declined",
 }
 """Outcomes that have the colour of another."""
-_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'"
-_TONES: Final = {"green": "verdict", "calm": "verdict calm", "warning": "verdict open"}
+_CONTENT_SECURITY_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'"
+_TONE_CSS_CLASSES: Final = {"green": "verdict", "calm": "verdict calm", "warning": "verdict open"}
 
 
 def _escape(value: object) -> str:
@@ -56,9 +56,9 @@ def _render_time(at: str) -> str:
     return f"<time>{_escape(at.replace('T', ' ').removesuffix('Z'))}</time>"
 
 
-def _render_table(heads: Sequence[str], rows: Iterable[Sequence[str]], style: str = "") -> str:
+def _render_table(headings: Sequence[str], rows: Iterable[Sequence[str]], style: str = "") -> str:
     """A table whose cells are HTML already."""
-    head = "".join(f"<th>{_escape(title)}</th>" for title in heads)
+    head = "".join(f"<th>{_escape(title)}</th>" for title in headings)
     body = "\n".join(f"<tr>{''.join(f'<td>{cell}</td>' for cell in row)}</tr>" for row in rows)
     return f'<table class="{style}"><thead><tr>{head}</tr></thead><tbody>\n{body}</tbody></table>'
 
@@ -73,7 +73,9 @@ def _render_section(heading: str, introduction: str) -> str:
 
 
 def _render_outcome(outcome: str) -> str:
-    return f'<span class="word"><span class="key {_COLOURS.get(outcome, outcome)}"></span>{outcome}</span>'
+    return (
+        f'<span class="word"><span class="key {_COLOR_ALIASES.get(outcome, outcome)}"></span>{outcome}</span>'
+    )
 
 
 def render_html_report(audit: ReportStatement, tally: RowTally, verdict: LogVerdict) -> bytes:
@@ -83,7 +85,7 @@ def render_html_report(audit: ReportStatement, tally: RowTally, verdict: LogVerd
     headline = build_headline(audit, verdict, tally.unproved)
     parts = [
         '<!doctype html><html lang="en"><head><meta charset="utf-8">',
-        f'<meta http-equiv="Content-Security-Policy" content="{_POLICY}">',
+        f'<meta http-equiv="Content-Security-Policy" content="{_CONTENT_SECURITY_POLICY}">',
         '<meta name="viewport" content="width=device-width, initial-scale=1">',
         f"<title>{title}</title><style>\n{style}</style></head><body><header><h1>{title}</h1>",
         *_render_summary(audit, verdict, headline),
@@ -101,9 +103,9 @@ def render_html_report(audit: ReportStatement, tally: RowTally, verdict: LogVerd
 
 
 def _render_summary(audit: ReportStatement, verdict: LogVerdict, headline: Headline) -> Iterator[str]:
-    question, words = audit.question, audit.wording
+    question, wording = audit.question, audit.wording
     member, coalition = _escape(audit.member), _escape(audit.coalition)
-    signed = words(
+    signed = wording(
         "page.signed", member=member, at=_render_time(format_utc_timestamp(audit.made)), coalition=coalition
     )
     yield f'<p class="by">{signed}</p>'
@@ -111,33 +113,33 @@ def _render_summary(audit: ReportStatement, verdict: LogVerdict, headline: Headl
         _render_time(format_utc_timestamp(question.since)),
         _render_time(format_utc_timestamp(question.before - 1)),
     )
-    yield f"<p>{words('page.period' if question.since else 'page.open_period', since=since, until=until)}</p>"
+    yield f"<p>{wording('page.period' if question.since else 'page.open_period', since=since, until=until)}</p>"
     yield _render_list(describe_filters(audit))
-    yield f'<p class="{_TONES[headline.tone]}">'
+    yield f'<p class="{_TONE_CSS_CLASSES[headline.tone]}">'
     for answer in headline.answers:
         first, *others = answer.reasons
-        more = f" {words('page.more_reasons_follow')}" if others else ""
+        more = f" {wording('page.more_reasons_follow')}" if others else ""
         yield f'<span class="answer"><b>{_escape(answer.describe())}</b> {_escape(first)}{more}</span>'
-    source = words("page.from_member" if verdict.confirmation.members else "page.from_operator")
-    yield f"</p><p>{words('page.verify', source=source)}</p>"
-    yield f"<h2>{words('page.not_covered')}</h2>{_render_list(describe_limitations(audit, verdict))}"
+    source = wording("page.from_member" if verdict.confirmation.members else "page.from_operator")
+    yield f"</p><p>{wording('page.verify', source=source)}</p>"
+    yield f"<h2>{wording('page.not_covered')}</h2>{_render_list(describe_limitations(audit, verdict))}"
 
 
 def _render_reasons_and_findings(
     audit: ReportStatement, verdict: LogVerdict, headline: Headline
 ) -> Iterator[str]:
-    coverage, words = verdict.coverage, audit.wording
+    coverage, wording = verdict.coverage, audit.wording
     if more := dict.fromkeys(reason for answer in headline.answers for reason in answer.reasons[1:]):
-        yield f"<h2>{words('page.more_reasons')}</h2>{_render_list(more)}"
+        yield f"<h2>{wording('page.more_reasons')}</h2>{_render_list(more)}"
     if coverage.missing_count:
         findings = (label_if_operator_claim(finding, audit) for finding in coverage.missing)
-        yield f"<h2>{words('page.findings')}</h2>{_render_list(findings)}"
-    if unnamed := coverage.missing_count - len(coverage.missing):
-        yield f"<p>{words('page.more_findings', count=unnamed)}</p>"
+        yield f"<h2>{wording('page.findings')}</h2>{_render_list(findings)}"
+    if unlisted_count := coverage.missing_count - len(coverage.missing):
+        yield f"<p>{wording('page.more_findings', count=unlisted_count)}</p>"
 
 
 def _render_log_sections(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
-    words = audit.wording
+    wording = audit.wording
     events = [
         (
             _render_time(format_utc_timestamp(event.at)),
@@ -146,56 +148,67 @@ def _render_log_sections(audit: ReportStatement, verdict: LogVerdict) -> Iterato
         )
         for event in verdict.timeline
     ]
-    yield _render_section(words("page.controls"), words("page.controls_intro"))
-    heads = (words("page.time"), words("page.change"), words("page.record"))
-    yield _render_table(heads, events, "wide") if events else f"<p>{verdict.describe_empty_timeline()}</p>"
-    yield _render_section(words("page.log"), words("page.log_intro"))
+    yield _render_section(wording("page.controls"), wording("page.controls_intro"))
+    headings = (wording("page.time"), wording("page.change"), wording("page.record"))
+    yield _render_table(headings, events, "wide") if events else f"<p>{verdict.describe_empty_timeline()}</p>"
+    yield _render_section(wording("page.log"), wording("page.log_intro"))
     yield _render_list(describe_log_evidence(audit, verdict))
 
 
 def _render_totals(audit: ReportStatement, tally: RowTally) -> Iterator[str]:
-    words = audit.wording
-    yield f"<h2>{words('page.totals')}</h2>"
+    wording = audit.wording
+    yield f"<h2>{wording('page.totals')}</h2>"
     if not tally.rows:
-        yield f"<p>{words('page.no_rows')}</p>"
+        yield f"<p>{wording('page.no_rows')}</p>"
         return
-    yield f"<p>{words('page.totals_intro', copies=audit.totals.get('copied', 0))}</p>"
+    yield f"<p>{wording('page.totals_intro', copies=audit.totals.get('copied', 0))}</p>"
     lines = [
-        (_render_outcome(name), words(f"outcome.{name}"), f"{count:,}")
+        (_render_outcome(name), wording(f"outcome.{name}"), f"{count:,}")
         for name, count in audit.totals.items()
     ]
-    total = (f"<b>{words('page.all')}</b>", "", f"<b>{tally.rows:,}</b>")
-    yield _render_table((words("page.outcome"), words("page.meaning"), words("page.rows")), [*lines, total])
+    total = (f"<b>{wording('page.all')}</b>", "", f"<b>{tally.rows:,}</b>")
+    yield _render_table(
+        (wording("page.outcome"), wording("page.meaning"), wording("page.rows")), [*lines, total]
+    )
     if tally.unproved:
-        yield f"<p>{words('page.unproved', count=tally.unproved)}</p>"
+        yield f"<p>{wording('page.unproved', count=tally.unproved)}</p>"
     if tally.outside:
-        yield f"<p>{words('page.outside', count=tally.outside)}</p>"
+        yield f"<p>{wording('page.outside', count=tally.outside)}</p>"
     if tally.with_findings:
         yield '<p class="verdict open">'
-        yield f"{words('page.with_findings', count=tally.with_findings)}</p>"
-    if old := tally.old.build_table():
-        heads = [words(f"out_of_date.{name}") for name in ("asset", "versions", "holders", "copies", "files")]
-        yield _render_section(words("page.out_of_date"), words("page.out_of_date_intro"))
-        yield _render_table(heads, ([_escape(cell) for cell in line] for line in old))
-    yield f"<h2>{words('page.chart')}</h2>"
+        yield f"{wording('page.with_findings', count=tally.with_findings)}</p>"
+    if out_of_date := tally.out_of_date.build_table():
+        headings = [
+            wording(f"out_of_date.{name}") for name in ("asset", "versions", "holders", "copies", "files")
+        ]
+        yield _render_section(wording("page.out_of_date"), wording("page.out_of_date_intro"))
+        yield _render_table(headings, ([_escape(cell) for cell in line] for line in out_of_date))
+    yield f"<h2>{wording('page.chart')}</h2>"
     yield from _render_chart(tally)
-    yield f"<h2>{words('page.requesters')}</h2>"
-    yield from (_render_count_table(tally, total) for total in TOTALS)
+    yield f"<h2>{wording('page.requesters')}</h2>"
+    yield from (_render_count_table(tally, total) for total in DEFAULT_GROUPINGS)
 
 
-def _render_count_table(tally: RowTally, demand: Requirement) -> str:
-    counts, words = tally.groups[demand.by, demand.outcomes], tally.words
+def _render_count_table(tally: RowTally, requirement: Requirement) -> str:
+    counts, wording = tally.groups[requirement.by, requirement.outcomes], tally.wording
     if not counts:
-        return f"<p>{words('page.no_such_rows')}</p>"
-    most = sorted(counts.items(), key=lambda pair: (-pair[1], pair[0]))[:GROUPS_MAX]
+        return f"<p>{wording('page.no_such_rows')}</p>"
+    largest_groups = sorted(counts.items(), key=lambda pair: (-pair[1], pair[0]))[:GROUPS_MAX]
     lines = [
-        (*(_escape(value or words("page.none")) for value in values), f"{count:,}")
-        for values, count in sorted(most)
+        (*(_escape(value or wording("page.none")) for value in values), f"{count:,}")
+        for values, count in sorted(largest_groups)
     ]
-    left_out = len(counts) - len(most)
-    more = f"<small>{words('page.more_groups', count=left_out)}</small>" if left_out else ""
-    counted = words("page.rows_with" if demand.outcomes else "page.rows", outcomes=", ".join(demand.outcomes))
-    return _render_table((*(words.format_name("column", name) for name in demand.by), counted), lines) + more
+    omitted_count = len(counts) - len(largest_groups)
+    more = f"<small>{wording('page.more_groups', count=omitted_count)}</small>" if omitted_count else ""
+    count_heading = wording(
+        "page.rows_with" if requirement.outcomes else "page.rows", outcomes=", ".join(requirement.outcomes)
+    )
+    return (
+        _render_table(
+            (*(wording.format_name("column", name) for name in requirement.by), count_heading), lines
+        )
+        + more
+    )
 
 
 def _render_chart(tally: RowTally) -> Iterator[str]:
@@ -209,16 +222,20 @@ def _render_chart(tally: RowTally) -> Iterator[str]:
     bars = {name: Counter[str]() for name in days}
     for (day, outcome), count in tally.days.items():
         bars.setdefault(day[:length], Counter())[outcome] += count
-    most, width = max(bar.total() for bar in bars.values()), 840 / max(len(bars), 14)
-    yield f'<svg viewBox="0 0 900 190" role="img" aria-label="{tally.words("page.chart_label")}">'
-    yield f'<text x="46" y="18" text-anchor="end">{most:,}</text><text x="46" y="170" text-anchor="end">0</text>'
+    largest_total, width = max(bar.total() for bar in bars.values()), 840 / max(len(bars), 14)
+    yield f'<svg viewBox="0 0 900 190" role="img" aria-label="{tally.wording("page.chart_label")}">'
+    yield (
+        f'<text x="46" y="18" text-anchor="end">{largest_total:,}</text><text x="46" y="170"'
+        ' text-anchor="end">0</text>'
+    )
     for number, (name, bar) in enumerate(bars.items()):
         x, y = 54 + number * width, 170.0
         for outcome in (outcome for outcome in OUTCOMES if bar[outcome]):
-            height = 160 * bar[outcome] / most
+            height = 160 * bar[outcome] / largest_total
             y -= height
             yield (
-                f'<rect class="{_COLOURS.get(outcome, outcome)}" x="{x:.1f}" y="{y:.1f}" width="{width * 0.85:.1f}"'
+                f'<rect class="{_COLOR_ALIASES.get(outcome, outcome)}" x="{x:.1f}" y="{y:.1f}"'
+                f' width="{width * 0.85:.1f}"'
                 f' height="{height:.1f}">'
                 f"<title>{_escape(name)}: {bar[outcome]:,} {outcome}</title></rect>"
             )
@@ -228,71 +245,75 @@ def _render_chart(tally: RowTally) -> Iterator[str]:
 
 
 def _render_template_requirements(tally: RowTally) -> Iterator[str]:
-    template, words = tally.template, tally.words
+    template, wording = tally.template, tally.wording
     if template is None:
         return
-    yield _render_section(words("page.demands"), words("page.demands_intro", source=_escape(template.source)))
+    yield _render_section(
+        wording("page.demands"), wording("page.demands_intro", source=_escape(template.source))
+    )
     applies, omitted = _escape(template.applies), _escape(template.leaves_out)
-    yield f"<p>{words('page.leaves_out', applies=applies, omitted=omitted)}</p>"
+    yield f"<p>{wording('page.leaves_out', applies=applies, omitted=omitted)}</p>"
     lines = (
         (
             f"<b>{_escape(entry.at)}</b><br>{_escape(entry.demand)}",
             (
-                f"<p>{_escape(entry.answer or words('page.no_answer'))}</p>"
+                f"<p>{_escape(entry.answer or wording('page.no_answer'))}</p>"
                 f"{_render_count_table(tally, entry) if entry.by else ''}"
             ),
             _escape(entry.cannot),
         )
         for entry in template.demands
     )
-    yield _render_table((words("page.demand"), words("page.shown"), words("page.not_shown")), lines, "wide")
+    yield _render_table(
+        (wording("page.demand"), wording("page.shown"), wording("page.not_shown")), lines, "wide"
+    )
 
 
 def _render_policies(audit: ReportStatement, tally: RowTally) -> Iterator[str]:
-    words = audit.wording
-    yield f"<h2>{words('page.policies')}</h2>"
+    wording = audit.wording
+    yield f"<h2>{wording('page.policies')}</h2>"
     yield _render_list(
-        words("page.epoch", epoch=number, files=", ".join(names)) for number, names in audit.epochs.items()
+        wording("page.epoch", epoch=number, files=", ".join(names)) for number, names in audit.epochs.items()
     )
-    yield f"<p>{words('page.policies_intro')}</p>"
+    yield f"<p>{wording('page.policies_intro')}</p>"
     if tally.unproved:
-        yield f"<p>{words('page.policies_unproved')}</p>"
+        yield f"<p>{wording('page.policies_unproved')}</p>"
 
 
 def _render_operator_claims(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
-    coverage, words = audit.coverage, audit.wording
-    yield _render_section(words("page.claims"), words("page.claims_intro"))
+    coverage, wording = audit.coverage, audit.wording
+    yield _render_section(wording("page.claims"), wording("page.claims_intro"))
     notes = (
         *coverage.uncovered,
-        *(words("page.votes_compared", member=name, count=count) for name, count in coverage.votes.items()),
-        *(words("page.votes_not_compared", member=name, why=why) for name, why in coverage.unasked.items()),
+        *(wording("page.votes_compared", member=name, count=count) for name, count in coverage.votes.items()),
+        *(wording("page.votes_not_compared", member=name, why=why) for name, why in coverage.unasked.items()),
         *list_witness_notes(verdict),
     )
     yield f'<div class="word-of">{_render_list(notes)}</div>'
 
 
 def _render_decisions(tally: RowTally) -> Iterator[str]:
-    shown, words = tally.select_displayed_rows(), tally.words
-    yield f"<h2>{words('page.decisions')}</h2>"
+    shown, wording = tally.select_displayed_rows(), tally.wording
+    yield f"<h2>{wording('page.decisions')}</h2>"
     if len(shown) < tally.rows:
-        yield f"<p>{words('page.decisions_cut', shown=len(shown), total=tally.rows)}</p>"
-    heads = (words("page.time"), words("page.outcome"), words("page.decision"))
-    yield _render_table(heads, (_render_decision_cells(row, words) for row in shown), "wide")
+        yield f"<p>{wording('page.decisions_cut', shown=len(shown), total=tally.rows)}</p>"
+    headings = (wording("page.time"), wording("page.outcome"), wording("page.decision"))
+    yield _render_table(headings, (_render_decision_cells(row, wording) for row in shown), "wide")
 
 
-def _render_decision_cells(row: ReportRow, words: Wording) -> tuple[str, str, str]:
+def _render_decision_cells(row: ReportRow, wording: Wording) -> tuple[str, str, str]:
     facts = {
-        words("page.classes"): ", ".join(row.classes),
-        words("page.classes_left"): ", ".join(row.classes_left),
-        words("page.input_classes"): ", ".join(row.input_classes),
-        words("page.votes"): ", ".join(row.votes),
-        words("page.rows_withheld"): row.rows_withheld or "",
-        words("page.row_epoch"): format_csv_cell(row.epoch),
-        words("page.row_record"): row.record[:16],
+        wording("page.classes"): ", ".join(row.classes),
+        wording("page.classes_left"): ", ".join(row.classes_left),
+        wording("page.input_classes"): ", ".join(row.input_classes),
+        wording("page.votes"): ", ".join(row.votes),
+        wording("page.rows_withheld"): row.rows_withheld or "",
+        wording("page.row_epoch"): format_csv_cell(row.epoch),
+        wording("page.row_record"): row.record[:16],
     }
     details = " ".join(f"{name}: {value}." for name, value in facts.items() if value)
     own = f"<small><b>{_escape(row.own_word)}</b></small>" if row.own_word else ""
-    mark = "" if row.bundle else f"<b>{words('page.unproved_row')}</b> "
+    mark = "" if row.bundle else f"<b>{wording('page.unproved_row')}</b> "
     return (
         _render_time(row.at),
         _render_outcome(row.outcome),

@@ -17,7 +17,7 @@ from typing import Annotated, Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from comity.attestation.logs.notes import SIGNS, Verifier, parse_note, parse_verifier
+from comity.attestation.logs.notes import SIGNATURE_KEY_TYPE, Verifier, parse_note, parse_verifier
 from comity.attestation.logs.origins import SignedCheckpoint, build_cosigner_verifier, verify_checkpoint
 from comity.attestation.logs.tree import IncrementalMerkleTree, iter_covering_subtrees
 from comity.node.audit.signed_folder import build_folder_error
@@ -26,8 +26,8 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.limits import INT_MAX, LATE_S, NOTE_BYTES_MAX
 from comity.protocol.serialization.identifiers import DIGEST_BYTES, Natural, Timestamp, matches_type
 
-HEADERS: Final = "log/headers"
-OBSERVATIONS: Final = "log/observations"
+HEADERS_FILE: Final = "log/headers"
+OBSERVATIONS_FILE: Final = "log/observations"
 HexDigest: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
 
 
@@ -102,15 +102,15 @@ class LogManifest(msgspec.Struct, kw_only=True):
         """The place of each log's first leaf."""
         return dict(zip(self.logs, accumulate(self.logs.values(), initial=0), strict=False))
 
-    def get_file_path(self, origin: str, ending: str) -> str:
-        return f"log/{list(self.logs).index(origin) + 1}.{ending}"
+    def get_file_path(self, origin: str, suffix: str) -> str:
+        return f"log/{list(self.logs).index(origin) + 1}.{suffix}"
 
     def list_required_files(self) -> set[str]:
         """The files that a reader relies on."""
-        of_logs = (
-            self.get_file_path(log, ending) for log in self.logs for ending in ("ids", "checkpoint", "notes")
+        log_files = (
+            self.get_file_path(log, suffix) for log in self.logs for suffix in ("ids", "checkpoint", "notes")
         )
-        return {*of_logs, *self.bundles, *([HEADERS] if self.headers else [])}
+        return {*log_files, *self.bundles, *([HEADERS_FILE] if self.headers else [])}
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,45 +136,49 @@ class CheckpointKeys:
     """
 
     def __init__(self, member: str, records: Iterable[StoredRecord], stated: Sequence[str]) -> None:
-        held = list(records)
-        nodes = [record for record in held if record.header.kind == "node_certificate"]
-        revocations = (r for r in held if r.authority is None and r.header.kind == "revocation")
+        all_records = list(records)
+        nodes = [record for record in all_records if record.header.kind == "node_certificate"]
+        revocations = (r for r in all_records if r.authority is None and r.header.kind == "revocation")
         reports = (record for record in revocations if record.body.compromised_since)
         stolen = {(report.member, subject) for report in reports for subject in report.header.subject}
         self.certificates = [node.body for node in nodes]
         self.own = [node.body for node in nodes if node.member == member]
         own, known = {body.key for body in self.own}, {body.key for body in self.certificates}
-        sound = (node for node in nodes if node.body.key not in own and (node.member, node.id) not in stolen)
-        self.members = {build_cosigner_verifier(node.body.node, node.body.key): node.member for node in sound}
+        valid_nodes = (
+            node for node in nodes if node.body.key not in own and (node.member, node.id) not in stolen
+        )
+        self.members = {
+            build_cosigner_verifier(node.body.node, node.body.key): node.member for node in valid_nodes
+        }
         self._witnesses = list(self.members)
         for text in stated:
             with suppress(DecodeError):
                 key = parse_verifier(text)
                 if key.key not in known and not key.name.startswith(f"{member}/node/"):
                     self._witnesses.append(key)
-        named = (build_cosigner_verifier(body.node, body.key).name for body in self.certificates)
-        self._names = {*named, *(text.partition("+")[0] for text in stated)}
+        node_names = (build_cosigner_verifier(body.node, body.key).name for body in self.certificates)
+        self._names = {*node_names, *(text.partition("+")[0] for text in stated)}
         self.unknown: set[str] = set()
 
     def read_checkpoints(
-        self, folder: Path, stated: LogManifest, origin: str
+        self, folder: Path, manifest: LogManifest, origin: str
     ) -> Iterator[tuple[SignedCheckpoint | None, list[LogTimestamp]]]:
         """The checkpoints of a log, each with its times. None stands for a note that the log's key has not signed."""
-        with (folder / stated.get_file_path(origin, "checkpoint")).open("rb") as file:
+        with (folder / manifest.get_file_path(origin, "checkpoint")).open("rb") as file:
             newest = file.read(NOTE_BYTES_MAX + 1)
         for data in filter(
-            None, (newest, *read_base64_lines(folder / stated.get_file_path(origin, "notes")))
+            None, (newest, *read_base64_lines(folder / manifest.get_file_path(origin, "notes")))
         ):
             signed = verify_checkpoint(data, self.own)
             if signed is None or signed.checkpoint.origin != origin:
                 yield None, []
                 continue
-            note, place = parse_note(data), stated.compute_log_offsets()[origin] + signed.checkpoint.size
+            note, position = parse_note(data), manifest.compute_log_offsets()[origin] + signed.checkpoint.size
             self.unknown |= {line.name for line in note.lines} - self._names - {origin}
             own = build_cosigner_verifier(signed.certificate.node, signed.certificate.key)
             times = ((key, note.find_valid_cosignature(key)) for key in (own, *self._witnesses))
             marks = (
-                LogTimestamp(place, signed_at[0], None if key is own else key, self.members.get(key, ""))
+                LogTimestamp(position, signed_at[0], None if key is own else key, self.members.get(key, ""))
                 for key, signed_at in times
                 if signed_at
             )
@@ -197,7 +201,7 @@ def find_period_bounds(
 
 def encode_verifier_key_file(signed: SignedCheckpoint) -> bytes:
     """The content of `N.vkey`."""
-    return f"{Verifier(signed.checkpoint.origin, SIGNS, signed.certificate.key)}\n".encode()
+    return f"{Verifier(signed.checkpoint.origin, SIGNATURE_KEY_TYPE, signed.certificate.key)}\n".encode()
 
 
 def encode_base64_line(data: bytes) -> bytes:
@@ -215,11 +219,11 @@ def read_base64_lines(path: Path) -> Iterator[bytes]:
 
 
 def read_record_ids(
-    folder: Path, stated: LogManifest, *origins: str, within: range = range(INT_MAX)
+    folder: Path, manifest: LogManifest, *origins: str, within: range = range(INT_MAX)
 ) -> Iterator[tuple[int, bytes]]:
     """Place and id of the leaves that a report has, in some logs or in all."""
-    for origin in origins or stated.logs:
-        path, runs = folder / stated.get_file_path(origin, "ids"), list(stated.iter_listed_ranges(origin))
+    for origin in origins or manifest.logs:
+        path, runs = folder / manifest.get_file_path(origin, "ids"), list(manifest.iter_listed_ranges(origin))
         *offsets, count = accumulate(map(len, runs), initial=0)
         if path.stat().st_size != count * DIGEST_BYTES:
             raise build_folder_error(
@@ -227,18 +231,18 @@ def read_record_ids(
             )
         with path.open("rb") as file:
             for offset, run in zip(offsets, runs, strict=True):
-                if places := range(max(run.start, within.start), min(run.stop, within.stop)):
-                    file.seek((offset + places.start - run.start) * DIGEST_BYTES)
-                    yield from zip(places, iter(partial(file.read, DIGEST_BYTES), b""), strict=False)
+                if positions := range(max(run.start, within.start), min(run.stop, within.stop)):
+                    file.seek((offset + positions.start - run.start) * DIGEST_BYTES)
+                    yield from zip(positions, iter(partial(file.read, DIGEST_BYTES), b""), strict=False)
 
 
 def compute_merkle_roots(
-    folder: Path, stated: LogManifest, origin: str, sizes: Iterable[int]
+    folder: Path, manifest: LogManifest, origin: str, sizes: Iterable[int]
 ) -> dict[int, bytes]:
     """The roots of a log at some sizes. A root is empty if its size lies inside a subtree, or beyond the log."""
     tree, roots = IncrementalMerkleTree(), dict.fromkeys(sizes, b"")
-    subtrees = {subtree.first: subtree for subtree in stated.subtrees.get(origin, ())}
-    ids, size = read_record_ids(folder, stated, origin), stated.logs[origin]
+    subtrees = {subtree.first: subtree for subtree in manifest.subtrees.get(origin, ())}
+    ids, size = read_record_ids(folder, manifest, origin), manifest.logs[origin]
     while True:
         if tree.size in roots:
             roots[tree.size] = tree.compute_root()
@@ -251,18 +255,18 @@ def compute_merkle_roots(
 
 
 def read_record_headers(
-    folder: Path, stated: LogManifest
+    folder: Path, manifest: LogManifest
 ) -> Iterator[tuple[int, bytes, HeaderSummary | None]]:
     """Place, id and header of each leaf in the period's range. A header that does not hash to the id is missing."""
-    if stated.headers is None:
+    if manifest.headers is None:
         return
-    lines, places, count = read_base64_lines(folder / HEADERS), range(*stated.headers), 0
-    for place, record in read_record_ids(folder, stated, within=places):
+    lines, positions, count = read_base64_lines(folder / HEADERS_FILE), range(*manifest.headers), 0
+    for position, record in read_record_ids(folder, manifest, within=positions):
         count += 1
-        yield place, record, decode_header_summary(record, next(lines, b""))
-    if count < len(places):
+        yield position, record, decode_header_summary(record, next(lines, b""))
+    if count < len(positions):
         raise build_folder_error(
-            f"the report is missing record IDs for the range of log entries in the file {HEADERS}"
+            f"the report is missing record IDs for the range of log entries in the file {HEADERS_FILE}"
         )
 
 

@@ -118,11 +118,11 @@ class LogVerdict(msgspec.Struct, kw_only=True):
         late = self.words("doubt.own_late", count=self.own_late_count)
         # The store notes each copy. A signed restore says more, and witnesses show whether a copy was whole.
         is_known = self.witnesses or any(event.what == "restore" for event in self.timeline)
-        copied = [] if is_known else self.coverage.get_restore_notes()
+        restore_notes = [] if is_known else self.coverage.get_restore_notes()
         return [
             *self.doubts,
             *[HeadlineCaveat(late, ("whole",))][: self.own_late_count],
-            *map(HeadlineCaveat, copied),
+            *map(HeadlineCaveat, restore_notes),
         ]
 
     @property
@@ -151,8 +151,8 @@ class LogVerdict(msgspec.Struct, kw_only=True):
             return self.words("summary.findings", count=self.coverage.missing_count)
         if not self.is_enforcement_proved:
             return self.words("summary.doubted")
-        alone = "" if self.confirmation.until else f" {self.words('summary.unwitnessed')}"
-        return self.words("summary.undoubted") + alone
+        unwitnessed_note = "" if self.confirmation.until else f" {self.words('summary.unwitnessed')}"
+        return self.words("summary.undoubted") + unwitnessed_note
 
     def to_json(self) -> dict[str, Any]:
         """The keys of `--json`."""

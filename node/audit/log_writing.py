@@ -17,8 +17,8 @@ from comity.attestation.logs.tree import iter_covering_subtrees
 from comity.attestation.logs.witness import TWO_HISTORIES
 from comity.node.audit.continuity import EarlierReport
 from comity.node.audit.log_files import (
-    HEADERS,
-    OBSERVATIONS,
+    HEADERS_FILE,
+    OBSERVATIONS_FILE,
     CheckpointKeys,
     EarlierReportRef,
     LogManifest,
@@ -32,7 +32,7 @@ from comity.node.audit.log_files import (
 )
 from comity.node.audit.prunings import PruningTracker, filter_control_records
 from comity.node.audit.report_context import ReportContext
-from comity.node.audit.row_sources import LOOKED_BACK_S, find_related_intent
+from comity.node.audit.row_sources import LOOKBACK_S, find_related_intent
 from comity.node.audit.statement import ReportStatement
 from comity.node.audit.store_gaps import check_own_record_gaps
 from comity.node.audit.timeline import belongs_in_timeline
@@ -40,7 +40,7 @@ from comity.node.client.audit_client import CheckpointResponse
 from comity.node.store.history import StoredRecord, decode_header_summary
 from comity.node.store.period_scan import PeriodScan
 from comity.node.store.scan import StoreScan
-from comity.protocol.decision_inputs.governance_index import TAKING_BACK
+from comity.protocol.decision_inputs.governance_index import REVOKING_KINDS
 from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.kinds import KINDS
 
@@ -56,57 +56,62 @@ class LogWriter:
         self, given: ReportContext, audit: ReportStatement, earlier: EarlierReport | None, told: OnProgress
     ) -> None:
         question, coverage = audit.question, audit.coverage
-        self._audit, self._earlier, self._rules_at = audit, earlier, 0
+        self._audit, self._earlier, self._newest_rules_position = audit, earlier, 0
         self._sources, self._question, self._coverage, self._progress = given, question, coverage, told
         store, member, since, before = given.store, given.past.member, question.since, question.before
         self.scan = scan = (PeriodScan if earlier else StoreScan)(store, since, before)
         self._certificates = store.list_governance_records("node_certificate")
-        node, wanted = given.hand.read_config().node, list[tuple[int, bytes]]()
-        keys, begun = (
+        node, timeline_entries = given.signing.read_config().node, list[tuple[int, bytes]]()
+        keys, log_starting_keys = (
             {compute_key_id(e.body.key) for e in self._certificates if e.body.node == node},
             set[bytes](),
         )
-        for record, header, place, is_numbered in scan.iter_checked_records(coverage.add_finding, told):
+        for record, header, position, is_numbered in scan.iter_checked_records(coverage.add_finding, told):
             kind, is_in_period = header.kind, since <= header.at < before
             if belongs_in_timeline(kind, header.subject):
-                self._rules_at = max(self._rules_at, place or 0 if kind in ("epoch", "owner_policy") else 0)
-                wanted.append((place or 0, record))
-                begun |= keys & {header.key} if kind == "observation" else set()
+                self._newest_rules_position = max(
+                    self._newest_rules_position, position or 0 if kind in ("epoch", "owner_policy") else 0
+                )
+                timeline_entries.append((position or 0, record))
+                log_starting_keys |= keys & {header.key} if kind == "observation" else set()
             # A record that came back from a partner may be no leaf, unless its key had begun a log here.
-            is_due = is_numbered or "logged" in KINDS[kind].traits or header.key in begun
-            if scan.logs and place is None and is_due:
-                described = audit.wording.describe_record(header, record)
-                coverage.add_finding(f"The log is missing {described}, which is in the store.")
+            must_be_logged = is_numbered or "logged" in KINDS[kind].traits or header.key in log_starting_keys
+            if scan.logs and position is None and must_be_logged:
+                description = audit.wording.describe_record(header, record)
+                coverage.add_finding(f"The log is missing {description}, which is in the store.")
             if header.coalition != store.coalition:
                 continue
             # This scan has not seen the older intents.
             intent = find_related_intent(store, header) if earlier and is_in_period else None
-            if intent is not None and since - LOOKED_BACK_S <= intent.header.at < before:
+            if intent is not None and since - LOOKBACK_S <= intent.header.at < before:
                 scan.add_report_candidate(intent.id, intent.header.at)
-            if (kind == "intent" and since - LOOKED_BACK_S <= header.at < before) or (
+            if (kind == "intent" and since - LOOKBACK_S <= header.at < before) or (
                 is_in_period and kind == "observation"
             ):
                 scan.add_report_candidate(record, header.at)
             elif is_in_period and header.member == member and kind in ("vote", "permit", "refusal"):
                 scan.add_report_candidate(b"".join(header.subject[:1]), header.at)
-        self._places = [place for place, _ in wanted]
-        self._records = list(filter(None, (store.find(record) for _, record in sorted(wanted))))
+        self._timeline_positions = [position for position, _ in timeline_entries]
+        self._records = list(filter(None, (store.find(record) for _, record in sorted(timeline_entries))))
         self._prunings = PruningTracker(filter_control_records(self._records, given.past), audit.wording)
         self.pruned = self._prunings.before if scan.logs else store.read_prune_cutoff()
-        if scan.is_set_back:
+        if scan.is_rolled_back:
             coverage.add_finding(
                 "The store does not match a checkpoint that the node signed, which means that the disk was reverted to"
                 " an earlier state. Stop the node and run `comity key renew --organization-key FILE`."
             )
         told("checking for gaps in the node's own records", 0, 0)
-        check_own_record_gaps(coverage, store, since, self.pruned, scan.numbers)
+        check_own_record_gaps(coverage, store, since, self.pruned, scan.own_index_range)
 
-    def write(self, folder: Path, asked: CheckpointResponse, *, with_headers: bool) -> None:
+    def write(self, folder: Path, checkpoint_result: CheckpointResponse, *, with_headers: bool) -> None:
         """Write the folder `log`, and describe it in the statement."""
-        scan, marks, signed_at = self.scan, list[LogTimestamp](), set[int]()
-        witnesses = sorted({key for rows in scan.witnessed.values() for key, _ in rows})
-        self._audit.log = stated = LogManifest(
-            logs=scan.logs, witnesses=witnesses, fresh=asked["cosigned"], silent=asked["problems"]
+        scan, marks, checkpoint_positions = self.scan, list[LogTimestamp](), set[int]()
+        witnesses = sorted({key for rows in scan.cosignatures.values() for key, _ in rows})
+        self._audit.log = manifest = LogManifest(
+            logs=scan.logs,
+            witnesses=witnesses,
+            fresh=checkpoint_result["cosigned"],
+            silent=checkpoint_result["problems"],
         )
         (folder / "log").mkdir()
         keys = CheckpointKeys(self._sources.past.member, (*self._certificates, *self._records), witnesses)
@@ -114,33 +119,40 @@ class LogWriter:
         heads = list(dict.fromkeys(signed.checkpoint for signed in earlier))
         for origin in scan.logs:
             # The store may have dropped this checkpoint. It shows which rules came before the period.
-            dated = [signed.note.to_bytes() for signed in earlier if signed.checkpoint.origin == origin]
-            fresh = [note for _, note in scan.witnessed[origin]]
-            newest = _merge_latest_cosignatures(b"".join(scan.kept[origin][-1:]), fresh)
-            (folder / stated.get_file_path(origin, "checkpoint")).write_bytes(newest)
-            notes = map(encode_base64_line, dict.fromkeys((*scan.kept[origin], *fresh, *dated)))
-            (folder / stated.get_file_path(origin, "notes")).write_bytes(b"".join(notes))
-            for signed, times in keys.read_checkpoints(folder, stated, origin):
+            earlier_notes = [
+                signed.note.to_bytes() for signed in earlier if signed.checkpoint.origin == origin
+            ]
+            fresh = [note for _, note in scan.cosignatures[origin]]
+            newest = _merge_latest_cosignatures(b"".join(scan.checkpoints[origin][-1:]), fresh)
+            (folder / manifest.get_file_path(origin, "checkpoint")).write_bytes(newest)
+            notes = map(
+                encode_base64_line, dict.fromkeys((*scan.checkpoints[origin], *fresh, *earlier_notes))
+            )
+            (folder / manifest.get_file_path(origin, "notes")).write_bytes(b"".join(notes))
+            for signed, times in keys.read_checkpoints(folder, manifest, origin):
                 marks += times
                 if signed is not None:
-                    signed_at.add(stated.compute_log_offsets()[origin] + signed.checkpoint.size)
-                    if not (path := folder / stated.get_file_path(origin, "vkey")).exists():
+                    checkpoint_positions.add(manifest.compute_log_offsets()[origin] + signed.checkpoint.size)
+                    if not (path := folder / manifest.get_file_path(origin, "vkey")).exists():
                         path.write_bytes(encode_verifier_key_file(signed))
         if with_headers and scan.logs:
-            stated.headers = self._compute_header_range(marks, stated.size)
+            manifest.headers = self._compute_header_range(marks, manifest.size)
         if self._earlier is not None and isinstance(scan, PeriodScan):
-            sizes = (*self._earlier.stated.logs.items(), *((head.origin, head.size) for head in heads))
-            signed_at |= {stated.compute_log_offsets().get(origin, 0) + size for origin, size in sizes}
-            stated.after = EarlierReportRef(self._earlier.digest, self._earlier.audit.made)
-            stated.subtrees = {
-                origin: [*self._iter_subtree_roots(scan, stated, origin, signed_at)] for origin in stated.logs
+            sizes = (*self._earlier.manifest.logs.items(), *((head.origin, head.size) for head in heads))
+            checkpoint_positions |= {
+                manifest.compute_log_offsets().get(origin, 0) + size for origin, size in sizes
             }
-        self._write_leaves(folder, stated)
-        self._write_bundles(folder, stated, with_names=with_headers)
+            manifest.after = EarlierReportRef(self._earlier.digest, self._earlier.audit.made)
+            manifest.subtrees = {
+                origin: [*self._iter_subtree_roots(scan, manifest, origin, checkpoint_positions)]
+                for origin in manifest.logs
+            }
+        self._write_leaves(folder, manifest)
+        self._write_bundles(folder, manifest, with_names=with_headers)
         for head in heads:
             roots = (
-                compute_merkle_roots(folder, stated, head.origin, [head.size])
-                if head.origin in stated.logs
+                compute_merkle_roots(folder, manifest, head.origin, [head.size])
+                if head.origin in manifest.logs
                 else {}
             )
             if roots.get(head.size) != head.root:
@@ -153,7 +165,10 @@ class LogWriter:
         """The places that a reader needs, who may trust all witnesses or only the members."""
         period = self._question.since, self._question.before
         begin, end = find_period_bounds(marks, *period, size)
-        firsts, ends = [begin.place, *self.scan.places], [end, *(place + 1 for place in self.scan.places)]
+        firsts, ends = (
+            [begin.place, *self.scan.period_leaf_bounds],
+            [end, *(position + 1 for position in self.scan.period_leaf_bounds)],
+        )
         for trusted in ([mark for mark in marks if mark.member], [mark for mark in marks if mark.witness]):
             begin, end = find_period_bounds(trusted, *period, size)
             # A short report would grow with all the history before the first cosignature.
@@ -166,39 +181,49 @@ class LogWriter:
         """Each earlier log's newest checkpoint, and its first with the newest rules, without witnesses' lines."""
         if (earlier := self._earlier) is None:
             return
-        for origin, first in earlier.stated.compute_log_offsets().items():
+        for origin, first in earlier.manifest.compute_log_offsets().items():
             heads = [
                 replace(signed, note=SignedNote(signed.note.text, parse_note(note).lines[:2]))
-                for note in read_base64_lines(earlier.folder / earlier.stated.get_file_path(origin, "notes"))
+                for note in read_base64_lines(
+                    earlier.folder / earlier.manifest.get_file_path(origin, "notes")
+                )
                 if (signed := verify_checkpoint(note, keys.own)) is not None
             ]
             heads.sort(key=lambda signed: signed.checkpoint.size)
-            yield from [signed for signed in heads if first + signed.checkpoint.size > self._rules_at][:1]
+            yield from [
+                signed for signed in heads if first + signed.checkpoint.size > self._newest_rules_position
+            ][:1]
             yield from [signed for signed in heads if signed.checkpoint == heads[-1].checkpoint][:1]
 
     def _iter_subtree_roots(
-        self, scan: PeriodScan, stated: LogManifest, origin: str, roots_at: set[int]
+        self, scan: PeriodScan, manifest: LogManifest, origin: str, roots_at: set[int]
     ) -> Iterator[Subtree]:
         """The roots that stand for all other leaves than those of the headers and the timeline."""
-        first, size, shown = (
-            stated.compute_log_offsets()[origin],
-            stated.logs[origin],
-            range(*stated.headers or (0, 0)),
+        first, size, header_range = (
+            manifest.compute_log_offsets()[origin],
+            manifest.logs[origin],
+            range(*manifest.headers or (0, 0)),
         )
-        cuts = {*roots_at, shown.start, shown.stop, *self._places, *(place + 1 for place in self._places)}
+        cuts = {
+            *roots_at,
+            header_range.start,
+            header_range.stop,
+            *self._timeline_positions,
+            *(position + 1 for position in self._timeline_positions),
+        }
         for begin, end in pairwise(
             sorted({0, size, *(cut - first for cut in cuts if 0 < cut - first < size)})
         ):
-            if first + begin not in shown:
+            if first + begin not in header_range:
                 for index, count in iter_covering_subtrees(begin, end):
                     if count > 1:
                         yield Subtree(index, count, scan.compute_subtree_root(first + index, count).hex())
 
-    def _write_leaves(self, folder: Path, stated: LogManifest) -> None:
-        shown, known = range(*stated.headers or (0, 0)), {record.id for record in self._records}
+    def _write_leaves(self, folder: Path, manifest: LogManifest) -> None:
+        header_range, known = range(*manifest.headers or (0, 0)), {record.id for record in self._records}
         store = self._sources.store
-        with (folder / HEADERS).open("wb") as headers, (folder / OBSERVATIONS).open("wb") as bodies:
-            for record, data in self._write_ids(folder, stated, shown):
+        with (folder / HEADERS_FILE).open("wb") as headers, (folder / OBSERVATIONS_FILE).open("wb") as bodies:
+            for record, data in self._write_ids(folder, manifest, header_range):
                 header = decode_header_summary(record, data)
                 headers.write(encode_base64_line(data if header else b""))
                 if header is None:
@@ -208,26 +233,31 @@ class LogWriter:
                 if self._audit.includes_observation_body(header):
                     observation = store.find(record)
                     bodies.write(encode_base64_line(observation.parts[2] if observation else b""))
-                    store.read.pop(record, None)
-        for name in {HEADERS, OBSERVATIONS} - self._audit.list_required_files():
+                    store.cache.pop(record, None)
+        for name in {HEADERS_FILE, OBSERVATIONS_FILE} - self._audit.list_required_files():
             (folder / name).unlink()
 
-    def _write_ids(self, folder: Path, stated: LogManifest, shown: range) -> Iterator[tuple[bytes, Any]]:
+    def _write_ids(
+        self, folder: Path, manifest: LogManifest, header_range: range
+    ) -> Iterator[tuple[bytes, Any]]:
         """Write the ids, and yield those that are `shown` with their stored header."""
-        for origin in stated.logs:
-            with (folder / stated.get_file_path(origin, "ids")).open("wb") as ids:
-                for run in stated.iter_listed_ranges(origin):
-                    leaves = self.scan.iter_leaves(run.start, run.stop, shown, self._progress)
-                    for place, (record, header) in enumerate(leaves, run.start):
+        for origin in manifest.logs:
+            with (folder / manifest.get_file_path(origin, "ids")).open("wb") as ids:
+                for run in manifest.iter_listed_ranges(origin):
+                    leaves = self.scan.iter_leaves(run.start, run.stop, header_range, self._progress)
+                    for position, (record, header) in enumerate(leaves, run.start):
                         ids.write(record)
-                        if place in shown:
+                        if position in header_range:
                             yield record, header
                         if header is None:
                             self._prunings.count_missing_record(
-                                place, record, self._coverage, is_named=place not in shown
+                                position,
+                                record,
+                                self._coverage,
+                                report_after_prunings=position not in header_range,
                             )
 
-    def _write_bundles(self, folder: Path, stated: LogManifest, *, with_names: bool) -> None:
+    def _write_bundles(self, folder: Path, manifest: LogManifest, *, with_names: bool) -> None:
         sources, question = self._sources, self._question
         records = [record for record in self._records if record.header.kind != "epoch"]
         if not with_names:
@@ -241,17 +271,17 @@ class LogWriter:
             ]
         targets = {record.id for record in (*self._certificates, *records)}
         for record in records:
-            if record.header.kind in TAKING_BACK and question.since <= record.header.at < question.before:
+            if record.header.kind in REVOKING_KINDS and question.since <= record.header.at < question.before:
                 # The timeline leaves out withdrawn intents. It has to see one only if its organization's key signed.
-                about = filter(None, map(sources.store.find, record.header.subject))
-                targets |= {r.id for r in about if r.header.kind != "intent" or record.authority is None}
-        for part, held in sources.bundler.iter_bundles(sorted(targets)):
-            stated.bundles.append(f"log/{len(stated.bundles) + 1}.bundle")
-            (folder / stated.bundles[-1]).write_bytes(sources.bundler.encode_bundle(part, held))
+                subjects = filter(None, map(sources.store.find, record.header.subject))
+                targets |= {r.id for r in subjects if r.header.kind != "intent" or record.authority is None}
+        for part, bundle_records in sources.bundler.iter_bundles(sorted(targets)):
+            manifest.bundles.append(f"log/{len(manifest.bundles) + 1}.bundle")
+            (folder / manifest.bundles[-1]).write_bytes(sources.bundler.encode_bundle(part, bundle_records))
         for record in records:
-            if record.id in sources.bundler.unproved:
-                described = self._audit.wording.describe_record(record.header, record.id)
-                self._coverage.add_finding(f"The store is missing the records that authorize {described}.")
+            if record.id in sources.bundler.unprovable:
+                description = self._audit.wording.describe_record(record.header, record.id)
+                self._coverage.add_finding(f"The store is missing the records that authorize {description}.")
 
 
 def _is_free_of_personal_names(record: StoredRecord, certificates: set[bytes]) -> bool:

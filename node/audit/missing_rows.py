@@ -11,14 +11,14 @@ from pathlib import Path
 from typing import Final
 
 from comity.node.audit.log_files import (
-    OBSERVATIONS,
+    OBSERVATIONS_FILE,
     LogManifest,
     open_scratch_database,
     read_base64_lines,
     read_record_headers,
 )
 from comity.node.audit.log_verdict import LogVerdict
-from comity.node.audit.row_sources import NEED_VERSION, is_approval_or_decline, is_copy_observation
+from comity.node.audit.row_sources import WRITER_ONLY_CLAIMS, is_approval_or_decline, is_copy_observation
 from comity.node.audit.rows import ReportRow
 from comity.node.audit.statement import ReportStatement
 from comity.node.store.history import HeaderSummary, build_stored_record
@@ -40,26 +40,26 @@ def check_for_missing_rows(
     Returns:
         The number of own requests of the period that have rows, and no leaf.
     """
-    bodies = read_base64_lines(folder / OBSERVATIONS)
-    with open_scratch_database(_TABLES) as sets:
-        search = _MissingRowFinder(sets, audit, rows)
+    bodies = read_base64_lines(folder / OBSERVATIONS_FILE)
+    with open_scratch_database(_TABLES) as database:
+        finder = _MissingRowFinder(database, audit, rows)
         for _, record, header in read_record_headers(folder, audit.log or LogManifest()):
             if header is None or header.member != audit.member:
                 continue
             if header.kind == "intent":
-                sets.execute("DELETE FROM unlogged WHERE id = ?", (record.hex(),))
+                database.execute("DELETE FROM unlogged WHERE id = ?", (record.hex(),))
             body = next(bodies, b"") if audit.includes_observation_body(header) else None
             if header.at < max(audit.question.since, pruned):
                 continue
             if body is None:
-                search.check_record(record, header)
+                finder.check_record(record, header)
             else:
-                search.check_observation(record, header, body)
-        for (what,) in sets.execute("SELECT what FROM absent"):
-            verdict.coverage.add_finding(audit.wording("finding.no_row", record=what))
-        (unlogged,) = sets.execute("SELECT count(*) FROM unlogged").fetchone()
-    if search.without_version:
-        verdict.gaps.append(audit.wording("doubt.without_version", count=search.without_version))
+                finder.check_observation(record, header, body)
+        for (description,) in database.execute("SELECT what FROM absent"):
+            verdict.coverage.add_finding(audit.wording("finding.no_row", record=description))
+        (unlogged,) = database.execute("SELECT count(*) FROM unlogged").fetchone()
+    if finder.without_version:
+        verdict.gaps.append(audit.wording("doubt.without_version", count=finder.without_version))
     return int(unlogged)
 
 
@@ -72,7 +72,7 @@ def _iter_covered_ids(row: ReportRow) -> Iterator[str]:
 
 class _MissingRowFinder:
     def __init__(self, sets: sqlite3.Connection, audit: ReportStatement, rows: Iterable[ReportRow]) -> None:
-        self._run, self._audit, self.without_version = sets.execute, audit, 0
+        self._execute, self._audit, self.without_version = sets.execute, audit, 0
         since, before = (
             format_utc_timestamp(audit.question.since),
             format_utc_timestamp(audit.question.before),
@@ -83,42 +83,42 @@ class _MissingRowFinder:
                 sets.execute("INSERT OR IGNORE INTO unlogged VALUES (?)", (row.record,))
 
     def _has_row(self, name: str) -> bool:
-        return bool(self._run("SELECT 1 FROM shown WHERE id = ?", (name,)).fetchall())
+        return bool(self._execute("SELECT 1 FROM shown WHERE id = ?", (name,)).fetchall())
 
-    def _require_row(self, name: str, what: str, intent: str = "", at: int = 0) -> None:
+    def _require_row(self, name: str, description: str, intent: str = "", at: int = 0) -> None:
         if not self._has_row(name):
-            self._run("INSERT OR IGNORE INTO absent VALUES (?, ?, ?, ?)", (name, intent, at, what))
+            self._execute("INSERT OR IGNORE INTO absent VALUES (?, ?, ?, ?)", (name, intent, at, description))
 
     def check_record(self, record: bytes, header: HeaderSummary) -> None:
         kind, subject = header.kind, b"".join(header.subject[:1]).hex()
         if kind == "permit":
             # A permit that the node has narrowed has no row. The narrower permit states the next second.
-            self._run("DELETE FROM absent WHERE intent = ? AND at = ?", (subject, header.at - 1))
+            self._execute("DELETE FROM absent WHERE intent = ? AND at = ?", (subject, header.at - 1))
         if header.at >= self._audit.question.before:
             return
-        words = self._audit.wording
+        wording = self._audit.wording
         if kind == "vote":
-            self._require_row(subject, words("finding.voted_intent", id=subject))
+            self._require_row(subject, wording("finding.voted_intent", id=subject))
         elif kind == "permit":
-            self._require_row(record.hex(), words.describe_record(header, record), subject, header.at)
+            self._require_row(record.hex(), wording.describe_record(header, record), subject, header.at)
         elif kind in ("intent", "refusal") or header.outcome == "promoted":
-            self._require_row(record.hex(), words.describe_record(header, record))
+            self._require_row(record.hex(), wording.describe_record(header, record))
         elif header.outcome in ("rolled_back", "quarantined") and self._has_row(subject):
-            self._require_row(f"{header.outcome} {subject}", words.describe_record(header, record))
+            self._require_row(f"{header.outcome} {subject}", wording.describe_record(header, record))
 
     def check_observation(self, record: bytes, header: HeaderSummary, body: bytes) -> None:
-        observation, words = build_stored_record(record, header, (b"", b"", body)), self._audit.wording
-        described = words.describe_record(header, record)
+        observation, wording = build_stored_record(record, header, (b"", b"", body)), self._audit.wording
+        description = wording.describe_record(header, record)
         if observation is None:
-            described = words("finding.body_missing", record=described, file=OBSERVATIONS)
-            self._require_row(f"body {record.hex()}", described)
+            description = wording("finding.body_missing", record=description, file=OBSERVATIONS_FILE)
+            self._require_row(f"body {record.hex()}", description)
         elif is_approval_or_decline(observation):
             if any(self._has_row(f"request {subject.hex()}") for subject in header.subject):
-                self._require_row(record.hex(), described)
+                self._require_row(record.hex(), description)
         elif not is_copy_observation(observation):
             return
-        elif observation.body.claim in NEED_VERSION:
+        elif observation.body.claim in WRITER_ONLY_CLAIMS:
             # An honest node has no row for these if it has pruned their version.
             self.without_version += not self._has_row(record.hex())
         else:
-            self._require_row(record.hex(), described)
+            self._require_row(record.hex(), description)

@@ -10,9 +10,9 @@ from comity.attestation.evaluation.adverse import OUT_OF_DATE
 from comity.node.audit.rows import ReportRow, is_first_fetch
 from comity.node.audit.wording import Wording
 
-_FINDING: Final = re.compile(rf"\S+ {OUT_OF_DATE} actuation ([0-9a-f]{{16}})")
+_FINDING_PATTERN: Final = re.compile(rf"\S+ {OUT_OF_DATE} actuation ([0-9a-f]{{16}})")
 """An entry of `found_since`, with the beginning of the version's id."""
-_HAD: Final = ("execute", "restrict", "voted", "copied", "deleted")
+_POSSESSION_OUTCOMES: Final = ("execute", "restrict", "voted", "copied", "deleted")
 """The outcomes of rows whose member may have had the versions that they name."""
 
 
@@ -20,48 +20,61 @@ class OutOfDateVersions:
     """Collects them from rows, so that a stranger gets the same table."""
 
     def __init__(self, words: Wording) -> None:
-        self._words = words
-        self._made: dict[str, tuple[str, str]] = {}
-        self._had = defaultdict[str, set[str]](set)
-        self._did = defaultdict[str, set[str]](set)
+        self._wording = words
+        self._asset_and_writer: dict[str, tuple[str, str]] = {}
+        self._holders = defaultdict[str, set[str]](set)
+        self._versions_by_event = defaultdict[str, set[str]](set)
 
     def add_row(self, row: ReportRow) -> None:
-        for version in (match[1] for entry in row.found_since if (match := _FINDING.match(entry))):
-            if row.outcome in _HAD and (row.outcome != "voted" or "refuse" not in " ".join(row.votes)):
-                self._had[version].add(row.member)
-            if row.outcome in _HAD and any(named.startswith(version) for named in row.versions):
-                self._made[version] = row.asset, row.member
+        for version in (match[1] for entry in row.found_since if (match := _FINDING_PATTERN.match(entry))):
+            if row.outcome in _POSSESSION_OUTCOMES and (
+                row.outcome != "voted" or "refuse" not in " ".join(row.votes)
+            ):
+                self._holders[version].add(row.member)
+            if row.outcome in _POSSESSION_OUTCOMES and any(
+                version_id.startswith(version) for version_id in row.versions
+            ):
+                self._asset_and_writer[version] = row.asset, row.member
                 # A fetch leaves no copy that the writer could delete.
-                if not is_first_fetch(row, self._words):
-                    self._did[f"{row.outcome}_copy" if row.recipient else row.outcome].add(version)
+                if not is_first_fetch(row, self._wording):
+                    self._versions_by_event[f"{row.outcome}_copy" if row.recipient else row.outcome].add(
+                        version
+                    )
                 # No column says whether a deletion found files, so the format's frozen phrase serves as the marker.
-                had_files = self._words("row.found_no_file") not in row.text
+                had_files = self._wording("row.found_no_file") not in row.text
                 if row.outcome == "deleted" and row.recipient and had_files:
-                    self._did["copied_copy"].add(version)
+                    self._versions_by_event["copied_copy"].add(version)
                 if row.outcome == "copied":
-                    self._had[version].add(row.recipient)
+                    self._holders[version].add(row.recipient)
 
     def build_table(self) -> list[tuple[str, str, str, str, str]]:
         """For each asset: its name, the number of versions, who had them, and the deletions of copies and own files."""
-        of_asset, words = defaultdict[tuple[str, str], set[str]](set), self._words
-        for version in self._had:
-            of_asset[self._made.get(version, (words("out_of_date.unknown_asset"), ""))].add(version)
+        versions_by_asset, wording = defaultdict[tuple[str, str], set[str]](set), self._wording
+        for version in self._holders:
+            versions_by_asset[
+                self._asset_and_writer.get(version, (wording("out_of_date.unknown_asset"), ""))
+            ].add(version)
         table: list[tuple[str, str, str, str, str]] = []
-        for (asset, writer), versions in sorted(of_asset.items()):
-            holders = (who for version in versions for who in self._had[version])
-            had = sorted({words("name.every_member") if who == "*" else who for who in holders})
-            copied = versions & self._did["copied_copy"]
-            gone, own = copied & self._did["deleted_copy"], len(versions & self._did["deleted"])
-            copies = words(
+        for (asset, writer), versions in sorted(versions_by_asset.items()):
+            holders = (holder for version in versions for holder in self._holders[version])
+            holder_names = sorted(
+                {wording("name.every_member") if holder == "*" else holder for holder in holders}
+            )
+            copied = versions & self._versions_by_event["copied_copy"]
+            deleted_copies, own_deletions = (
+                copied & self._versions_by_event["deleted_copy"],
+                len(versions & self._versions_by_event["deleted"]),
+            )
+            copies = wording(
                 "out_of_date.fraction" if copied else "out_of_date.no_copies",
-                part=len(gone),
+                part=len(deleted_copies),
                 total=len(copied),
             )
-            files = words(
-                "out_of_date.reported_fraction" if own else "out_of_date.fraction",
-                part=own,
+            files = wording(
+                "out_of_date.reported_fraction" if own_deletions else "out_of_date.fraction",
+                part=own_deletions,
                 total=len(versions),
                 writer=writer,
             )
-            table.append((asset, str(len(versions)), ", ".join(had), copies, files))
+            table.append((asset, str(len(versions)), ", ".join(holder_names), copies, files))
         return table

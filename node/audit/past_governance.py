@@ -13,7 +13,7 @@ from comity.attestation.policy.releases import is_class_within
 from comity.attestation.policy.rules import compile_rules
 from comity.node.audit.reason_messages import describe_report_reason
 from comity.node.audit.unicode_escapes import escape_new_unicode_characters
-from comity.node.audit.wording import NEWEST_FORM, Wording, load_wording
+from comity.node.audit.wording import NEWEST_FORMAT, Wording, load_wording
 from comity.node.client.export_schemas import OUTGOING
 from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.governance import Credential, Epoch, Policy
@@ -39,12 +39,12 @@ class GovernanceHistory:
     """
 
     def __init__(
-        self, find: RecordFinder, member: str, now: int, *, names: bool, form: int = NEWEST_FORM
+        self, find: RecordFinder, member: str, now: int, *, names: bool, form: int = NEWEST_FORMAT
     ) -> None:
-        self.form = form
+        self.format_version = form
         self.find, self.member, self.now, self.names = find, member, now, names
         self.epochs: dict[bytes, Epoch] = {}
-        self.governing: dict[tuple[str, bytes], StoredRecord] = {}
+        self.policy_records: dict[tuple[str, bytes], StoredRecord] = {}
         self._numbers: dict[bytes, int] = {}
         self._chain: list[StoredRecord] = []
         self._commits: dict[bytes, StoredRecord] = {}
@@ -55,7 +55,7 @@ class GovernanceHistory:
     @property
     def wording(self) -> Wording:
         """The frozen wording of the report's format."""
-        return load_wording(self.form)
+        return load_wording(self.format_version)
 
     def load_governance_records(
         self, epochs: Iterable[StoredRecord], records: Iterable[StoredRecord]
@@ -68,7 +68,7 @@ class GovernanceHistory:
         self._sentences.clear()
         for record in records:
             if record.header.kind in ("policy", "taxonomy"):
-                self.governing.setdefault((record.header.kind, sha256(record.parts[2])), record)
+                self.policy_records.setdefault((record.header.kind, sha256(record.parts[2])), record)
             elif record.header.kind == "commit":
                 self._commits[record.id] = record
 
@@ -87,46 +87,46 @@ class GovernanceHistory:
         """An epoch as the judgement of reviews reads it. Raises: KeyError: it is not held, or one of its rules."""
         states = self._get_epoch_states()[: self._numbers[epoch] + 1]
         body, edition = states[-1].body, Edition.FOURTH
-        policies = {digest: self.governing["policy", digest].body for digest in body.policies}
+        policies = {digest: self.policy_records["policy", digest].body for digest in body.policies}
         bundles = tuple(
             CompiledPolicy(i, policy, compile_rules(policy.rules), edition) for i, policy in policies.items()
         )
-        taxonomy = self.governing["taxonomy", body.taxonomy].body
+        taxonomy = self.policy_records["taxonomy", body.taxonomy].body
         return Governance(states[-1], {state.id: state for state in states}, taxonomy, bundles, b"", edition)
 
     def recognizes_other_coalitions(self, epoch: bytes) -> bool:
         """Whether the rules of an epoch are held, and recognise a coalition."""
-        is_held = epoch in self.epochs and all(
-            key in self.governing for key in self.epochs[epoch].list_taxonomy_and_policies()
+        is_available = epoch in self.epochs and all(
+            key in self.policy_records for key in self.epochs[epoch].list_taxonomy_and_policies()
         )
-        return is_held and any(policy.recognises for policy in self._list_policies(epoch))
+        return is_available and any(policy.recognises for policy in self._list_policies(epoch))
 
     def get_latest_policy_records(self) -> list[StoredRecord]:
         """The taxonomy of the newest epoch, and then its policies. Empty if one of them is not held."""
-        wanted = self.epochs[self._chain[-1].id].list_taxonomy_and_policies()
-        held = [self.governing[key] for key in wanted if key in self.governing]
-        return held if len(held) == len(wanted) else []
+        required_keys = self.epochs[self._chain[-1].id].list_taxonomy_and_policies()
+        records = [self.policy_records[key] for key in required_keys if key in self.policy_records]
+        return records if len(records) == len(required_keys) else []
 
     def get_epoch_number(self, epoch: bytes) -> int | None:
         return self._numbers.get(epoch)
 
     def _list_policies(self, epoch: bytes) -> list[Policy]:
         digests = self.epochs[epoch].policies if epoch in self.epochs else ()
-        return [held.body for digest in digests if (held := self.governing.get(("policy", digest)))]
+        return [record.body for digest in digests if (record := self.policy_records.get(("policy", digest)))]
 
     def find_asset_classes(self, epoch: bytes, asset: str, columns: Sequence[str]) -> set[str]:
         """The classes that the policies of an epoch give to an asset and to its columns."""
         if (epoch, asset) not in self._rules:
-            of_data, of_columns = self._rules[epoch, asset] = set[str](), dict[str, set[str]]()
+            data_classes, column_classes = self._rules[epoch, asset] = set[str](), dict[str, set[str]]()
             name = get_extract_source(asset) or asset
             for policy in self._list_policies(epoch):
                 if (rule := policy.find_entry(name)) is None:
                     continue
-                of_data.add(rule.data_class)
+                data_classes.add(rule.data_class)
                 for column in rule.columns:
-                    of_columns.setdefault(column.name, set()).add(column.column_class)
-        of_data, of_columns = self._rules[epoch, asset]
-        return of_data.union(*(of_columns.get(name, ()) for name in columns or of_columns))
+                    column_classes.setdefault(column.name, set()).add(column.column_class)
+        data_classes, column_classes = self._rules[epoch, asset]
+        return data_classes.union(*(column_classes.get(name, ()) for name in columns or column_classes))
 
     def is_export(self, epoch: bytes, asset: str) -> bool:
         """Whether a policy of an epoch says that an asset leaves its organization."""
@@ -148,54 +148,54 @@ class GovernanceHistory:
             tuple(map(self._format_holder_name, links[1:])),
         )
 
-    def describe_approver(self, word: StoredRecord) -> str:
+    def describe_approver(self, record: StoredRecord) -> str:
         """The person who signed a record, with their classes; empty if they may not approve."""
-        link = self.find(word.authority) if word.authority is not None else None
+        link = self.find(record.authority) if record.authority is not None else None
         if link is None or not isinstance(link.body, Credential) or "approve" not in link.body.actions:
             return ""
         return f"{self._format_holder_name(link)} ({', '.join(link.body.classes)})"
 
-    def describe_signer(self, word: StoredRecord) -> str:
+    def describe_signer(self, record: StoredRecord) -> str:
         """The holder of the credential under which a record was signed, or else its organization."""
-        link = self.find(word.authority) if word.authority is not None else None
+        link = self.find(record.authority) if record.authority is not None else None
         return (
             self._format_holder_name(link)
             if link is not None and isinstance(link.body, Credential)
-            else word.member
+            else record.member
         )
 
-    def find_key_removal_epoch(self, word: StoredRecord) -> int | None:
+    def find_key_removal_epoch(self, record: StoredRecord) -> int | None:
         """The number of the epoch from which the key behind a person's credential is dropped; None if it is not."""
-        root = word
+        root = record
         for _ in range(CHAIN_MAX + 1):
             root = (self.find(root.authority) if root.authority is not None else None) or root
-        if root is word or root.authority is not None:
+        if root is record or root.authority is not None:
             return None
-        void = None
+        removal_epoch = None
         for number, epoch in reversed(list(enumerate(self.epochs.values()))):
             keys = (key for member in epoch.members if member.id == root.header.member for key in member.keys)
             if root.header.key in map(compute_key_id, keys):
                 break
-            void = number
-        return void
+            removal_epoch = number
+        return removal_epoch
 
     def _format_holder_name(self, credential: StoredRecord) -> str:
         if self.names or credential.body.subject_kind != "person":
             return str(credential.body.subject).removeprefix(_SPIFFE)
         return self.wording("name.person", id=credential.id.hex()[:8], member=credential.header.member)
 
-    def describe_reason(self, epoch: bytes, term: Cause | Need | Obligation) -> str:
+    def describe_reason(self, epoch: bytes, reason: Cause | Need | Obligation) -> str:
         """A cause, a need or an obligation in a sentence, in the words of the policy where it has some."""
-        key = (epoch, type(term), term.code, getattr(term, "rule", ""), *term.parameters.items())
+        key = (epoch, type(reason), reason.code, getattr(reason, "rule", ""), *reason.parameters.items())
         if key not in self._sentences:
             anonymous = self.wording("name.anonymous")
-            shown = {
+            parameters = {
                 name: anonymous if not self.names and str(value).startswith(_SPIFFE) else value
-                for name, value in term.parameters.items()
+                for name, value in reason.parameters.items()
             }
             by_rule = {
                 rule: text for policy in self._list_policies(epoch) for rule, text in policy.sentences.items()
             }
-            sentence = describe_report_reason(self.wording, replace(term, parameters=shown), by_rule)
+            sentence = describe_report_reason(self.wording, replace(reason, parameters=parameters), by_rule)
             self._sentences[key] = escape_new_unicode_characters(sentence)
         return self._sentences[key]

@@ -26,32 +26,34 @@ class PruningTracker:
     """
 
     def __init__(self, controls: Sequence[StoredRecord], words: Wording) -> None:
-        self._words = words
+        self._wording = words
         prunings = [control.body.parameters for control in controls if control.body.claim == "pruned"]
         upgrades = (get_int_parameter(control.body.parameters, "pruned") for control in controls)
         self.before = max([0, *upgrades, *(get_int_parameter(pruning, "before") for pruning in prunings)])
         counts = (
             get_int_parameter(control.body.parameters, "controls") - n for n, control in enumerate(controls)
         )
-        gone = max([0, *counts])
-        self.lacking = words("finding.controls_missing", count=gone) if gone else ""
-        self._left = sorted(
+        missing_count = max([0, *counts])
+        self.missing_controls_finding = (
+            words("finding.controls_missing", count=missing_count) if missing_count else ""
+        )
+        self._remaining = sorted(
             [get_int_parameter(p, "position"), get_int_parameter(p, "records")] for p in prunings
         )
 
     def count_missing_record(
-        self, place: int, record: bytes, coverage: StoreCoverage, *, is_named: bool = True
+        self, position: int, record: bytes, coverage: StoreCoverage, *, report_after_prunings: bool = True
     ) -> bool:
         """Count a missing record, in the order of the log. Returns whether a pruning covers it.
 
         Args:
             is_named: whether a record that lies after all prunings is a finding here.
         """
-        reaching = [pruning for pruning in self._left if place < pruning[0]]
-        if covering := next((pruning for pruning in reaching if pruning[1]), None):
+        later_prunings = [pruning for pruning in self._remaining if position < pruning[0]]
+        if covering := next((pruning for pruning in later_prunings if pruning[1]), None):
             covering[1] -= 1
-        elif reaching:
-            coverage.add_finding(self._words("finding.more_than_pruned", id=record.hex()))
-        elif is_named:
-            coverage.add_finding(self._words("finding.record_missing", id=record.hex(), place=place))
+        elif later_prunings:
+            coverage.add_finding(self._wording("finding.more_than_pruned", id=record.hex()))
+        elif report_after_prunings:
+            coverage.add_finding(self._wording("finding.record_missing", id=record.hex(), place=position))
         return covering is not None

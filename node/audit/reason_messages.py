@@ -27,30 +27,30 @@ from comity.protocol.serialization.name_escaping import unescape_asset_names, un
 
 
 def describe_report_reason(
-    words: Wording, term: Cause | Need | Obligation, by_rule: Mapping[str, str]
+    wording: Wording, reason: Cause | Need | Obligation, by_rule: Mapping[str, str]
 ) -> str:
     """Return a term as a labeled sentence. A term that has no sentence is shown as its code.
 
     Args:
         by_rule: the policies' own sentences, by rule ID. They take precedence over the sentence of a cause code.
     """
-    if isinstance(term, Cause):
+    if isinstance(reason, Cause):
         label = "cause"
-        text = (_describe_cause(words, term, by_rule) or term.code.replace("_", " ")).rstrip(".")
-        text = words("term.rule", text=text, rule=term.rule) if term.rule else text
-    elif isinstance(term, Need):
-        label, text = "need", unescape_asset_names(_describe_need(words, term))
+        text = (_describe_cause(wording, reason, by_rule) or reason.code.replace("_", " ")).rstrip(".")
+        text = wording("term.rule", text=text, rule=reason.rule) if reason.rule else text
+    elif isinstance(reason, Need):
+        label, text = "need", unescape_asset_names(_describe_need(wording, reason))
     else:
-        label, text = "obligation", unescape_asset_names(_describe_obligation(words, term))
-    return words(f"term.{label}", text=(text or term.code).rstrip("."))
+        label, text = "obligation", unescape_asset_names(_describe_obligation(wording, reason))
+    return wording(f"term.{label}", text=(text or reason.code).rstrip("."))
 
 
-def _describe_cause(words: Wording, cause: Cause, by_rule: Mapping[str, str]) -> str:
+def _describe_cause(wording: Wording, cause: Cause, by_rule: Mapping[str, str]) -> str:
     text = "" if cause.code == ROWS_BY_MISSING else by_rule.get(cause.rule, "")
     if not text:
-        template = words.sections["cause"].get(cause.code, "")
+        template = wording.sections["cause"].get(cause.code, "")
         text = _fill_template(template, cause.parameters)
-        subject = _describe_subject(words, cause.parameters) if text and "{asset}" not in template else ""
+        subject = _describe_subject(wording, cause.parameters) if text and "{asset}" not in template else ""
         text = unescape_asset_names(f"{text} ({subject})" if subject else text)
     if "column_classes" not in cause.parameters:
         return text
@@ -58,36 +58,38 @@ def _describe_cause(words: Wording, cause: Cause, by_rule: Mapping[str, str]) ->
         str(cause.parameters.get(name, "")).split(",") for name in ("column_classes", "classed_in")
     )
     origins = ", ".join(escape_inline(unescape_asset_names(asset)) for asset in assets if asset)
-    return words(
+    return wording(
         "term.class_origins",
-        text=text or words("term.forbidden_columns"),
+        text=text or wording("term.forbidden_columns"),
         classes=", ".join(map(escape_inline, classes)),
-        origins=origins or words("term.inputs"),
+        origins=origins or wording("term.inputs"),
     )
 
 
-def _describe_subject(words: Wording, parameters: Parameters) -> str:
+def _describe_subject(wording: Wording, parameters: Parameters) -> str:
     """Return the asset version and the check that a cause refers to."""
-    shown = {name: escape_inline(str(value)) for name, value in parameters.items()}
-    slot = shown.get("asset", "") + (f"@{shown['partition']}" if shown.get("partition") else "")
-    generation = words("term.generation", generation=shown["generation"]) if "generation" in shown else ""
-    check = words("term.check", check=shown["check"]) if "check" in shown else ""
+    escaped = {name: escape_inline(str(value)) for name, value in parameters.items()}
+    slot = escaped.get("asset", "") + (f"@{escaped['partition']}" if escaped.get("partition") else "")
+    generation = (
+        wording("term.generation", generation=escaped["generation"]) if "generation" in escaped else ""
+    )
+    check = wording("term.check", check=escaped["check"]) if "check" in escaped else ""
     return ", ".join(filter(None, (slot, generation, check)))
 
 
-def _describe_need(words: Wording, need: Need) -> str:
+def _describe_need(wording: Wording, need: Need) -> str:
     text, phrases = (
-        _fill_template(words.sections["need"].get(need.code, ""), need.parameters),
-        words.sections["term"],
+        _fill_template(wording.sections["need"].get(need.code, ""), need.parameters),
+        wording.sections["term"],
     )
     reviewer = "".join(
         _fill_template(phrases[name], need.parameters) for name in ("reviewer_member", "reviewer_class")
     )
-    return text + words("term.reviewer") + reviewer if reviewer and need.code == "code_review" else text
+    return text + wording("term.reviewer") + reviewer if reviewer and need.code == "code_review" else text
 
 
-def _describe_obligation(words: Wording, obligation: Obligation) -> str:
-    code, template = obligation.code, words.sections["obligation"].get(obligation.code, "")
+def _describe_obligation(wording: Wording, obligation: Obligation) -> str:
+    code, template = obligation.code, wording.sections["obligation"].get(obligation.code, "")
     parameters = {
         name: unescape_column_name(value)
         if name in ("column", "distinct") and isinstance(value, str)
@@ -95,30 +97,30 @@ def _describe_obligation(words: Wording, obligation: Obligation) -> str:
         for name, value in obligation.parameters.items()
     }
     if code in VALUE_OBLIGATIONS:
-        return escape_inline(_describe_value_obligation(words, code, parameters))
+        return escape_inline(_describe_value_obligation(wording, code, parameters))
     if code == "min_group_rows" and "columns" in parameters:
-        parameters["column"] = words("term.both_columns").join(resolve_obligation_columns(parameters))
+        parameters["column"] = wording("term.both_columns").join(resolve_obligation_columns(parameters))
     if code == "min_group_rows" and "distinct" in parameters:
-        template = words.sections["term"]["min_group_people"]
+        template = wording.sections["term"]["min_group_people"]
     return _fill_template(template, parameters)
 
 
-def _describe_value_obligation(words: Wording, code: str, parameters: Parameters) -> str:
+def _describe_value_obligation(wording: Wording, code: str, parameters: Parameters) -> str:
     try:
-        how, amount = parse_obligation_option(code, parameters)
+        method, amount = parse_obligation_option(code, parameters)
     except DecodeError:
         return ""
-    columns = ", ".join(resolve_obligation_columns(parameters)) or words(
+    columns = ", ".join(resolve_obligation_columns(parameters)) or wording(
         "value.class_columns", name=parameters["class"]
     )
     days = get_grace_period_days(code, parameters)
-    period = "" if days is None else words("value.period", count=days)
+    period = "" if days is None else wording("value.period", count=days)
     variants = {
-        FIXED: code if how else "empty",
+        FIXED: code if method else "empty",
         PSEUDONYM: "shared_pseudonym" if amount == SHARED else code,
-        COARSER: how,
+        COARSER: method,
     }
-    return words(f"value.{variants.get(code, code)}", columns=columns, amount=amount, period=period)
+    return wording(f"value.{variants.get(code, code)}", columns=columns, amount=amount, period=period)
 
 
 def _fill_template(template: str, parameters: Parameters) -> str:

@@ -14,7 +14,7 @@ from comity.attestation.authority.signing import SigningKey
 from comity.attestation.bundles.offline import OnProgress
 from comity.node.audit.bundling import ReportBundleBuilder
 from comity.node.audit.past_governance import GovernanceHistory
-from comity.node.audit.signed_folder import ROOTS, FolderStatement, sign_folder
+from comity.node.audit.signed_folder import ROOTS_FILE, FolderStatement, sign_folder
 from comity.node.audit.store_gaps import StoreCoverage, add_coverage_limitations, check_partner_votes
 from comity.node.client import NodeError
 from comity.node.client.audit_client import AuditClient, CheckpointResponse, VoteComparisonResponse
@@ -28,13 +28,13 @@ from comity.protocol.errors import ConfigError
 
 LAG_MAX_S: Final = 30
 """A report waits for a witness whose clock is so far behind."""
-_VOTES_ARRIVE_S: Final = 0.1
+_VOTE_ARRIVAL_DELAY_S: Final = 0.1
 """A vote states the time of its ask, and so may belong to the second before."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReportContext:
-    hand: SigningContext
+    signing: SigningContext
     store: HistoryReader
     past: GovernanceHistory
     bundler: ReportBundleBuilder
@@ -53,13 +53,13 @@ class ReportContext:
         epochs = list(self.past.epochs.values())
         members = [{member.id for member in epoch.members} for epoch in epochs]
         has_others, has_partners = (
-            self.hand.home.has_multiple_coalitions,
+            self.signing.home.has_multiple_coalitions,
             any(ids != {own} for ids in members),
         )
         add_coverage_limitations(
             coverage, self.store, since, has_others=has_others, has_partners=has_partners
         )
-        coverage.uncovered += describe_restores(self.hand.home, since)
+        coverage.uncovered += describe_restores(self.signing.home, since)
         joined = next((number for number, ids in enumerate(members) if own in ids), 0)
         since = max(since, epochs[joined].started if joined else 0, pruned)
         # An epoch holds from its draft at the earliest.
@@ -67,10 +67,10 @@ class ReportContext:
         for member in sorted(set[str]().union(*members[max(first, joined) :]) - members[-1] - {own}):
             coverage.unasked[member] = "this member has left the coalition"
 
-        def request_vote_page(member: str, since: int, before: int, place: str) -> VoteComparisonResponse:
+        def request_vote_page(member: str, since: int, before: int, cursor: str) -> VoteComparisonResponse:
             progress(f"requesting votes from {member}", 0, 0)
             try:
-                return self.node.compare_member_votes(member, since, before, place)
+                return self.node.compare_member_votes(member, since, before, cursor)
             except NodeError:
                 return {
                     "votes": 0,
@@ -87,7 +87,7 @@ class ReportContext:
         Raises:
             ConfigError: the store has no certificate for that key.
         """
-        home, config = self.hand.home, self.hand.read_config()
+        home, config = self.signing.home, self.signing.read_config()
         seed = load_seed(home.get_key_path(NODE_KEY))
         signer = SigningKey.from_seed(seed)
         certificates = (
@@ -99,11 +99,11 @@ class ReportContext:
                 f"Cannot sign the report because the store has no certificate for {home.get_key_path(NODE_KEY)}."
                 " Start the node once, and then try again."
             )
-        (folder / ROOTS).write_bytes(home.roots.read_bytes())
-        author = SigningIdentity(
+        (folder / ROOTS_FILE).write_bytes(home.roots.read_bytes())
+        identity = SigningIdentity(
             config.member, signer, derive_salt_key(seed), certificate.id, self.store.coalition
         )
-        sign_folder(folder, statement, author, self.store, self.bundler)
+        sign_folder(folder, statement, identity, self.store, self.bundler)
 
 
 def get_report_start_time() -> int:
@@ -111,57 +111,60 @@ def get_report_start_time() -> int:
     return now()
 
 
-def request_checkpoint(hand: SigningContext) -> CheckpointResponse:
+def request_checkpoint(signing: SigningContext) -> CheckpointResponse:
     """Have a running node sign its log, and ask its witnesses."""
     try:
-        return AuditClient(hand.create_reader_client()).request_cosignatures()
+        return AuditClient(signing.create_reader_client()).request_cosignatures()
     except NodeError:
         # The node is stopped, or of an earlier release. A reader knows the members, but not the other witnesses.
-        config = hand.read_config()
-        named = [witness.key.partition("+")[0] for witness in config.witness_outside]
+        config = signing.read_config()
+        witness_names = [witness.key.partition("+")[0] for witness in config.witness_outside]
         if (
             config.witness_partners
-            and hand.home.has_multiple_coalitions
-            and len(hand.read_coalition_file().members) == 1
+            and signing.home.has_multiple_coalitions
+            and len(signing.read_coalition_file().members) == 1
         ):
-            named.append("Partners")
-        return {"cosigned": [], "problems": dict.fromkeys(named, "the operator's node is not running")}
+            witness_names.append("Partners")
+        return {
+            "cosigned": [],
+            "problems": dict.fromkeys(witness_names, "the operator's node is not running"),
+        }
 
 
-def wait_for_cosignatures(hand: SigningContext, before: int) -> CheckpointResponse:
+def wait_for_cosignatures(signing: SigningContext, before: int) -> CheckpointResponse:
     """As `checkpoint`, and again when a period has ended by the clocks of the witnesses. Only that confirms its end."""
-    if now() == before - 1 and hand.home.socket.exists():
+    if now() == before - 1 and signing.home.socket.exists():
         # A running node can still add to the period's last second.
-        time.sleep(1 - time.time() % 1 + _VOTES_ARRIVE_S)
-    asked = request_checkpoint(hand)
-    for _ in range(2 if asked["cosigned"] else 0):
+        time.sleep(1 - time.time() % 1 + _VOTE_ARRIVAL_DELAY_S)
+    checkpoint_result = request_checkpoint(signing)
+    for _ in range(2 if checkpoint_result["cosigned"] else 0):
         with open_history(
-            hand.home.resolve_store_path(hand.read_config().store), hand.read_coalition_id()
+            signing.home.resolve_store_path(signing.read_config().store), signing.read_coalition_id()
         ) as store:
             lags = [
                 before - at
                 for name, at in store.read_latest_cosignature_times().items()
-                if name in asked["cosigned"]
+                if name in checkpoint_result["cosigned"]
             ]
         lag = max((lag for lag in lags if lag <= LAG_MAX_S), default=0)
         if lag <= 0:
             break
-        time.sleep(lag - time.time() % 1 + _VOTES_ARRIVE_S)
-        asked = request_checkpoint(hand)
-    return asked
+        time.sleep(lag - time.time() % 1 + _VOTE_ARRIVAL_DELAY_S)
+        checkpoint_result = request_checkpoint(signing)
+    return checkpoint_result
 
 
 @contextmanager
-def open_report_context(hand: SigningContext, *, names: bool) -> Generator[ReportContext, None, None]:
+def open_report_context(signing: SigningContext, *, names: bool) -> Generator[ReportContext, None, None]:
     """Open a home. Its node may run or not.
 
     Raises:
         ConfigError, StoreError: the home or its store cannot be read.
     """
     config, coalition, node = (
-        hand.read_config(),
-        hand.read_coalition_id(),
-        AuditClient(hand.create_reader_client()),
+        signing.read_config(),
+        signing.read_coalition_id(),
+        AuditClient(signing.create_reader_client()),
     )
 
     def fetch_records(ids: Sequence[bytes]) -> None:
@@ -169,6 +172,6 @@ def open_report_context(hand: SigningContext, *, names: bool) -> Generator[Repor
         with suppress(NodeError):
             node.fetch_records([record_id.hex() for record_id in ids])
 
-    with open_history(hand.home.resolve_store_path(config.store), coalition) as store:
+    with open_history(signing.home.resolve_store_path(config.store), coalition) as store:
         past = GovernanceHistory(store.find, config.member, now(), names=names)
-        yield ReportContext(hand, store, past, ReportBundleBuilder(store, past, fetch_records), node)
+        yield ReportContext(signing, store, past, ReportBundleBuilder(store, past, fetch_records), node)

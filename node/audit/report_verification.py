@@ -41,17 +41,23 @@ from comity.node.audit.row_counts import RowTally
 from comity.node.audit.rows import ReportRow, describe_row
 from comity.node.audit.rows_from_records import RowSource
 from comity.node.audit.signed_folder import (
-    PROOF,
-    ROOTS,
-    STATEMENT,
+    PROOF_FILE,
+    ROOTS_FILE,
+    STATEMENT_FILE,
     VerifiedBundle,
     build_folder_error,
     read_verified_bundle,
 )
-from comity.node.audit.statement import CSV, LINES, PAGE, ReportStatement, read_report_statement
-from comity.node.audit.store_gaps import NAMED_MAX
+from comity.node.audit.statement import (
+    CSV_FILE,
+    HTML_FILE,
+    JSONL_FILE,
+    ReportStatement,
+    read_report_statement,
+)
+from comity.node.audit.store_gaps import LISTED_FINDINGS_MAX
 from comity.node.store.history import StoredRecord
-from comity.protocol.decision_inputs.governance_index import TAKING_BACK
+from comity.protocol.decision_inputs.governance_index import REVOKING_KINDS
 from comity.protocol.errors import VerificationError
 from comity.protocol.serialization.identifiers import sha256
 
@@ -96,7 +102,7 @@ class ReportCheckResult:
         return sum(self.audit.totals.values()) - self.totals.total()
 
 
-def verify_report(folder: Path, roots: Roots, told: OnProgress) -> ReportCheckResult:
+def verify_report(folder: Path, roots: Roots, progress: OnProgress) -> ReportCheckResult:
     """Check the rows of a folder against its bundles, and its other files against the rows.
 
     The caller has verified the statement, and so the digests of the files.
@@ -105,48 +111,51 @@ def verify_report(folder: Path, roots: Roots, told: OnProgress) -> ReportCheckRe
         DecodeError, VerificationError: a file says something else than the records.
     """
     audit = read_report_statement(folder)
-    verdict = compute_log_verdict(folder, audit, roots, read_report_rows(folder), told) if audit.log else None
-    checking, tally = _RowChecker(folder, roots, audit, verdict), RowTally(audit.question, audit.v)
-    sheet, lines = hashlib.sha256(encode_csv_header(audit)), hashlib.sha256()
+    verdict = (
+        compute_log_verdict(folder, audit, roots, read_report_rows(folder), progress) if audit.log else None
+    )
+    checker, tally = _RowChecker(folder, roots, audit, verdict), RowTally(audit.question, audit.v)
+    csv_hash, jsonl_hash = hashlib.sha256(encode_csv_header(audit)), hashlib.sha256()
     total, seen = sum(audit.totals.values()), set[int]()
-    for _, same in groupby(read_report_rows(folder), key=lambda row: row.record):
-        rows = list(same)
+    for _, record_rows in groupby(read_report_rows(folder), key=lambda row: row.record):
+        rows = list(record_rows)
         if (key := hash(rows[0].record)) in seen:
-            raise build_folder_error(f"{LINES} lists the rows for record {rows[0].record[:16]} twice")
+            raise build_folder_error(f"{JSONL_FILE} lists the rows for record {rows[0].record[:16]} twice")
         seen.add(key)
-        checking.verify_rows(rows)
+        checker.verify_rows(rows)
         for row in rows:
             tally.add_row(row)
-            sheet.update(encode_csv_row(audit, row))
-            lines.update(encode_jsonl_row(audit, row))
-        told("checking decisions", tally.rows, total)
-    if sheet.hexdigest() != audit.files[CSV]:
+            csv_hash.update(encode_csv_row(audit, row))
+            jsonl_hash.update(encode_jsonl_row(audit, row))
+        progress("checking decisions", tally.rows, total)
+    if csv_hash.hexdigest() != audit.files[CSV_FILE]:
         derived = chain(
             [encode_csv_header(audit)], (encode_csv_row(audit, row) for row in read_report_rows(folder))
         )
         raise build_folder_error(
-            f"{CSV} does not match the rows in {LINES}{_describe_first_difference(folder / CSV, derived)}"
+            f"{CSV_FILE} does not match the rows in"
+            f" {JSONL_FILE}{_describe_first_difference(folder / CSV_FILE, derived)}"
         )
-    if audit.has_frozen_wording and lines.hexdigest() != audit.files[LINES]:
+    if audit.has_frozen_wording and jsonl_hash.hexdigest() != audit.files[JSONL_FILE]:
         # Another program might read a repeated key in another way.
-        spelled = (encode_jsonl_row(audit, row) for row in read_report_rows(folder))
+        canonical_lines = (encode_jsonl_row(audit, row) for row in read_report_rows(folder))
         raise build_folder_error(
-            f"{LINES} is not in canonical form{_describe_first_difference(folder / LINES, spelled)}"
+            f"{JSONL_FILE} is not in canonical form{_describe_first_difference(folder / JSONL_FILE, canonical_lines)}"
         )
     if tally.count_by_outcome() != audit.totals:
-        raise build_folder_error(f"the totals in {STATEMENT} do not match the rows in {LINES}")
+        raise build_folder_error(f"the totals in {STATEMENT_FILE} do not match the rows in {JSONL_FILE}")
     if verdict is None or not audit.has_frozen_wording:
-        checking.result.reworded.add(PAGE)
-        return checking.result
+        checker.result.reworded.add(HTML_FILE)
+        return checker.result
     try:
-        _verify_html_page(folder, checking.result, tally, verdict)
-        checking.require_no_other_files()
+        _verify_html_page(folder, checker.result, tally, verdict)
+        checker.require_no_other_files()
     except VerificationError as exc:
         if not verdict.coverage.missing_count:
             raise
         # The reader needs the findings that the page leaves out.
-        checking.result.difference = exc.detail
-    return checking.result
+        checker.result.difference = exc.detail
+    return checker.result
 
 
 def _verify_html_page(folder: Path, checked: ReportCheckResult, tally: RowTally, verdict: LogVerdict) -> None:
@@ -158,11 +167,11 @@ def _verify_html_page(folder: Path, checked: ReportCheckResult, tally: RowTally,
     }
     for key, value in derived.items():
         if msgspec.json.encode(getattr(audit, key)) != msgspec.json.encode(value):
-            raise build_folder_error(f"`{key}` in {STATEMENT} does not match the signed records")
+            raise build_folder_error(f"`{key}` in {STATEMENT_FILE} does not match the signed records")
     page = render_html_report(audit, tally, verdict)
-    if sha256(page).hex() != audit.files[PAGE]:
+    if sha256(page).hex() != audit.files[HTML_FILE]:
         raise build_folder_error(
-            f"{PAGE} does not match the signed records{_describe_first_difference(folder / PAGE, [page])}"
+            f"{HTML_FILE} does not match the signed records{_describe_first_difference(folder / HTML_FILE, [page])}"
         )
 
 
@@ -171,17 +180,17 @@ def _describe_first_difference(path: Path, derived: Iterable[bytes]) -> str:
     lines, section = (line for part in derived for line in part.splitlines(keepends=True)), ""
     with path.open("rb") as file:
         for number, expected in enumerate(chain(lines, [b""]), 1):
-            if path.name == PAGE and (heading := re.search(b"<h2>(.*?)</h2>", expected)):
+            if path.name == HTML_FILE and (heading := re.search(b"<h2>(.*?)</h2>", expected)):
                 section = f', under "{heading[1].decode()}"'
             if (actual := file.read(len(expected) or _QUOTED_MAX)) != expected:
-                same = next(
-                    place for place, (one, other) in enumerate(zip_longest(actual, expected)) if one != other
+                first_difference = next(
+                    index for index, (one, other) in enumerate(zip_longest(actual, expected)) if one != other
                 )
-                begin = max(0, same - _QUOTED_MAX // 2)
-                has, gives = (
+                begin = max(0, first_difference - _QUOTED_MAX // 2)
+                actual_text, expected_text = (
                     line[begin:][:_QUOTED_MAX].decode(errors="replace").strip() for line in (actual, expected)
                 )
-                return f" at line {number}{section}: expected `{gives}`, found `{has}`"
+                return f" at line {number}{section}: expected `{expected_text}`, found `{actual_text}`"
     return ", and the file changed during verification"
 
 
@@ -193,18 +202,18 @@ class _RowChecker:
     ) -> None:
         # A row's bundle could leave out a revocation that the log has.
         timeline = verdict.records.values() if verdict and audit.has_frozen_wording else ()
-        self._taken_back = [record for record in timeline if record.header.kind in TAKING_BACK]
+        self._revocations = [record for record in timeline if record.header.kind in REVOKING_KINDS]
         self._folder, self._roots = folder, roots
-        self.result = ReportCheckResult(audit, read_verified_bundle(folder, PROOF, roots), verdict)
+        self.result = ReportCheckResult(audit, read_verified_bundle(folder, PROOF_FILE, roots), verdict)
         self.derived_files: set[str] = set()
         self._files: Mapping[str, str] = audit.files
-        self._name, self._held, self._targets = "", RecordsById(), list[StoredRecord]()
-        self._about = self._against = row_sources.index_by_subject(())
+        self._bundle_name, self._records, self._targets = "", RecordsById(), list[StoredRecord]()
+        self._find_related = self._find_adverse = row_sources.index_by_subject(())
         self._past = GovernanceHistory(
-            self._held.get, audit.member, audit.made, names=audit.question.names, form=audit.v
+            self._records.get, audit.member, audit.made, names=audit.question.names, form=audit.v
         )
-        self._findings = AdverseRecordFinder(self._past, self._against)
-        self.result.notes |= dict.fromkeys([rows_v1.NOTE] if audit.v == 1 else [])
+        self._findings = AdverseRecordFinder(self._past, self._find_adverse)
+        self.result.notes |= dict.fromkeys([rows_v1.LEGACY_FORMAT_NOTE] if audit.v == 1 else [])
 
     def verify_rows(self, rows: list[ReportRow]) -> None:
         """Require that the rows of one matter follow from their bundle, or say that they have none."""
@@ -217,41 +226,47 @@ class _RowChecker:
                     " row of the audit report must have one or the other"
                 )
             return
-        if bundle != self._name:
+        if bundle != self._bundle_name:
             self._load_bundles(bundle)
-        audit, matter = self.result.audit, self._load_row_source(rows[0])
-        today = matter.derive_rows(self._past, self._findings)
+        audit, row_source = self.result.audit, self._load_row_source(rows[0])
+        current_rows = row_source.derive_rows(self._past, self._findings)
         if audit.v == 1:
-            self._match_rows(rows, rows_v1.derive_v1_rows(matter, self._past, self._findings))
-        left = today if audit.v == 1 else self._match_rows(rows, today)
-        of_asset: dict[str, list[ReportRow]] = {}
+            self._match_rows(rows, rows_v1.derive_v1_rows(row_source, self._past, self._findings))
+        unmatched = current_rows if audit.v == 1 else self._match_rows(rows, current_rows)
+        rows_by_asset: dict[str, list[ReportRow]] = {}
         for row in rows:
-            of_asset.setdefault(row.asset, []).append(row)
+            rows_by_asset.setdefault(row.asset, []).append(row)
         is_whole = audit.log is not None and not audit.question.list_filters()
-        for row in (e for e in left if (is_whole or e.asset in of_asset) and audit.question.matches(e)):
+        for row in (
+            e for e in unmatched if (is_whole or e.asset in rows_by_asset) and audit.question.matches(e)
+        ):
             if audit.v != 1:
                 raise build_folder_error(
-                    f"{LINES} is missing the `{row.outcome}` row for {row.asset} at {row.at} (record {record[:16]})"
+                    f"{JSONL_FILE} is missing the `{row.outcome}` row for {row.asset} at {row.at} (record"
+                    f" {record[:16]})"
                 )
-            if rows_v1.is_omitted_from_v1(row, of_asset[row.asset]) and len(self.result.left_out) < NAMED_MAX:
+            if (
+                rows_v1.is_omitted_from_v1(row, rows_by_asset[row.asset])
+                and len(self.result.left_out) < LISTED_FINDINGS_MAX
+            ):
                 self.result.left_out.append(f"{record[:16]}, {row.at}: {describe_row(row, audit.v)}")
 
     def require_no_other_files(self) -> None:
         """Refuse a signed file that nothing has checked, such as a second page."""
-        audit, stated = self.result.audit, self.result.audit.log or LogManifest()
+        audit, manifest = self.result.audit, self.result.audit.log or LogManifest()
         for path in sorted(self._files):
             is_unread = path not in self.derived_files
             if is_unread and (number := re.match(r"bundles/(\d+)", path)):
                 self._load_bundles(number[1])
-        keys = (stated.get_file_path(origin, "vkey") for origin in stated.logs)
+        keys = (manifest.get_file_path(origin, "vkey") for origin in manifest.logs)
         for path in sorted(
-            self._files.keys() - {ROOTS, *keys, *audit.list_required_files(), *self.derived_files}
+            self._files.keys() - {ROOTS_FILE, *keys, *audit.list_required_files(), *self.derived_files}
         ):
             is_policy = re.fullmatch(r"policies/[a-z_]+-[0-9a-f]{16}\.(?:json|cedar)", path)
             # The page then marks the policies as the operator's word.
             if not (is_policy and self.result.unproved_row_count):
                 raise build_folder_error(
-                    f"{STATEMENT} lists {path}, which cannot be derived from the signed records"
+                    f"{STATEMENT_FILE} lists {path}, which cannot be derived from the signed records"
                 )
 
     def _match_rows(self, rows: list[ReportRow], derived: list[ReportRow]) -> list[ReportRow]:
@@ -260,53 +275,58 @@ class _RowChecker:
         for expected_row in derived:
             expected.setdefault(get_row_key(expected_row), []).append(expected_row)
         for row in rows:
-            same = [
+            candidates = [
                 finalize_row(
                     self.result.audit, msgspec.structs.replace(candidate), rows[0].bundle, row.rows_withheld
                 )
                 for candidate in expected.get(get_row_key(row), ())
             ]
-            differences = [_list_differing_fields(row, candidate) for candidate in same] or [
+            differences = [_list_differing_fields(row, candidate) for candidate in candidates] or [
                 ["asset, decision, or answer"]
             ]
             fields = min(differences, key=len)
-            if facts := [name for name in fields if name != "text" or self.result.audit.has_frozen_wording]:
+            if differing_fields := [
+                name for name in fields if name != "text" or self.result.audit.has_frozen_wording
+            ]:
                 raise build_folder_error(
-                    f"{LINES}: the row for {row.asset} (record {row.record[:16]}) differs from the signed records in"
-                    f" these columns: {', '.join(facts)}"
+                    f"{JSONL_FILE}: the row for {row.asset} (record {row.record[:16]}) differs from the"
+                    " signed records in"
+                    f" these columns: {', '.join(differing_fields)}"
                 )
             del expected[get_row_key(row)][differences.index(fields)]
-            self.result.reworded.update((CSV, LINES) if fields else ())
+            self.result.reworded.update((CSV_FILE, JSONL_FILE) if fields else ())
             self.result.totals[row.outcome] += 1
-        return [row for left in expected.values() for row in left]
+        return [row for unmatched in expected.values() for row in unmatched]
 
     def _load_row_source(self, row: ReportRow) -> RowSource:
-        root = self._held.get(row_sources.parse_record_id(row.record))
+        root = self._records.get(row_sources.parse_record_id(row.record))
         if root is not None and root.header.kind == "intent":
-            return row_sources.collect_intent_records(root, self._about, self._against, self._held.get)
+            return row_sources.collect_intent_records(
+                root, self._find_related, self._find_adverse, self._records.get
+            )
         if root is None or not row_sources.is_copy_observation(root):
             raise build_folder_error(
                 f"bundle {row.bundle} does not contain the request or copy {row.record[:16]}"
             )
-        wanted = row_sources.parse_record_id(row.versions[0]) if row.versions else b""
-        version = next((target for target in self._targets if target.id == wanted), None)
-        if not row_sources.has_authorized_signer(root, version, self._held.get):
+        version_id = row_sources.parse_record_id(row.versions[0]) if row.versions else b""
+        version = next((target for target in self._targets if target.id == version_id), None)
+        if not row_sources.has_authorized_signer(root, version, self._records.get):
             raise build_folder_error(
                 f"record {row.record[:16]} was not signed by the writer of the version it refers to"
             )
-        return row_sources.collect_copy_records(root, version, self._against, self._held.get)
+        return row_sources.collect_copy_records(root, version, self._find_adverse, self._records.get)
 
     def _load_bundles(self, name: str) -> None:
-        self._name, self._targets, result = name, list[StoredRecord](), self.result
-        self._held.clear()
+        self._bundle_name, self._targets, result = name, list[StoredRecord](), self.result
+        self._records.clear()
         for path in filter(
             re.compile(rf"bundles/{re.escape(name)}(-[0-9]+)?\.bundle").fullmatch, self._files
         ):
             bundle = read_verified_bundle(self._folder, path, self._roots)
             self.derived_files.add(path)
-            self._held.update(bundle.held)
+            self._records.update(bundle.records)
             self._targets += bundle.targets
-            self._past.load_governance_records(bundle.epochs, bundle.held.values())
+            self._past.load_governance_records(bundle.epochs, bundle.records.values())
             result.bundles += 1
             result.records += bundle.report.records
             result.votes_rejudged += bundle.report.votes_rejudged
@@ -314,16 +334,16 @@ class _RowChecker:
             result.notes |= dict.fromkeys(
                 filter(None, (bundle.report.why_not_rejudged, *bundle.report.notes))
             )
-        for path, data in iter_policy_files(self._held.values()):
+        for path, data in iter_policy_files(self._records.values()):
             if self._files.get(path) != sha256(data).hex():
                 raise build_folder_error(f"{path} does not match the signed text in the bundles")
             self.derived_files.add(path)
-        self._about = row_sources.index_by_subject(self._targets)
+        self._find_related = row_sources.index_by_subject(self._targets)
         adverse = (record for record in self._targets if record.kind.is_adverse(record.header.outcome))
-        self._against = row_sources.index_by_subject(
-            {record.id: record for record in (*adverse, *self._taken_back)}.values()
+        self._find_adverse = row_sources.index_by_subject(
+            {record.id: record for record in (*adverse, *self._revocations)}.values()
         )
-        self._findings = AdverseRecordFinder(self._past, self._against)
+        self._findings = AdverseRecordFinder(self._past, self._find_adverse)
 
 
 def _list_differing_fields(row: ReportRow, expected: ReportRow) -> list[str]:

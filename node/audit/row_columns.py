@@ -9,7 +9,7 @@ from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.audit.rows import ReportRow, format_truncated_list
 from comity.node.audit.wording import Wording
 from comity.node.store.history import StoredRecord
-from comity.protocol.bodies.engine_media_types import AS_VIEW, get_enforcement_mode, summarize_enforcement
+from comity.protocol.bodies.engine_media_types import VIEW_SUFFIX, get_enforcement_mode, summarize_enforcement
 from comity.protocol.bodies.execution import Content, MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import (
     PERSONAL,
@@ -21,16 +21,19 @@ from comity.protocol.decision_inputs.column_classes import (
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
 
-def describe_enforcement(content: Content, words: Wording) -> str:
+def describe_enforcement(content: Content, wording: Wording) -> str:
     """Return how a permit was enforced on a database table, or an empty string for any other content."""
     if not (enforcement := get_enforcement_mode(content.media_type)):
         return ""
-    dialect, contents = re.search(r"dialect=([\w.-]+)", content.media_type), words("engine.columns_and_hash")
+    dialect, contents = (
+        re.search(r"dialect=([\w.-]+)", content.media_type),
+        wording("engine.columns_and_hash"),
+    )
     if content.bound_by == "nothing":
-        contents = words("engine.only_columns" if content.columns else "engine.nothing")
-    return words(
+        contents = wording("engine.only_columns" if content.columns else "engine.nothing")
+    return wording(
         "engine.applied" if enforcement == "applied" else "engine.checked",
-        dialect=words("engine.dialect", dialect=dialect[1]) if dialect else "",
+        dialect=wording("engine.dialect", dialect=dialect[1]) if dialect else "",
         contents=contents,
     )
 
@@ -39,10 +42,10 @@ def set_column_fields(
     row: ReportRow, past: GovernanceHistory, epoch: bytes, versions: Sequence[StoredRecord]
 ) -> list[str]:
     """Set `columns_withheld` and `classes_left` of a decision's row by its versions. Returns the sentences."""
-    words = past.wording
-    sentences = list(_set_withheld_columns(row, [version.body for version in versions], words))
-    if any(AS_VIEW in version.body.content.media_type for version in versions):
-        sentences.append(words("row.view"))
+    wording = past.wording
+    sentences = list(_set_withheld_columns(row, [version.body for version in versions], wording))
+    if any(VIEW_SUFFIX in version.body.content.media_type for version in versions):
+        sentences.append(wording("row.view"))
     if not versions or row.realm.startswith("preview/"):
         return sentences
     if not past.is_export(epoch, versions[0].body.asset):
@@ -51,28 +54,32 @@ def set_column_fields(
         sorted({name for version in versions for name in find_version_classes(past, epoch, version)})
     )
     if not all(version.body.content.columns for version in versions):
-        return [*sentences, words("row.export_unseen")]
-    return [*sentences, words("row.export_personal")] if PERSONAL in row.classes_left else sentences
+        return [*sentences, wording("row.export_unseen")]
+    return [*sentences, wording("row.export_personal")] if PERSONAL in row.classes_left else sentences
 
 
 def _set_withheld_columns(
-    row: ReportRow, versions: Sequence[MaterializationRecord], words: Wording
+    row: ReportRow, versions: Sequence[MaterializationRecord], wording: Wording
 ) -> Iterator[str]:
     """A row has the columns of its permit, unless the record of each version says which ones its table had."""
-    by_permit = row.columns_withheld
+    permit_columns = row.columns_withheld
     counts = [summarize_enforcement(version, [])[1].get("columns_unnamed") for version in versions]
     names = {unescape_column_name(name) for version in versions for name in version.withheld}
-    had = [name for name in dict.fromkeys((*by_permit, *sorted(names))) if name in names]
-    unnamed = max(filter(None, counts), default=0)
-    withheld = format_truncated_list(tuple(had), words)
-    if unnamed:
-        withheld = words("row.more_columns" if had else "row.unnamed_columns", names=withheld, count=unnamed)
+    withheld_names = [name for name in dict.fromkeys((*permit_columns, *sorted(names))) if name in names]
+    unnamed_count = max(filter(None, counts), default=0)
+    withheld = format_truncated_list(tuple(withheld_names), wording)
+    if unnamed_count:
+        withheld = wording(
+            "row.more_columns" if withheld_names else "row.unnamed_columns",
+            names=withheld,
+            count=unnamed_count,
+        )
     if withheld:
-        yield words("row.returned_columns", columns=withheld)
+        yield wording("row.returned_columns", columns=withheld)
     if counts and None not in counts:
-        row.columns_withheld = tuple(had)
-    elif by_permit:
-        yield words("row.permit_columns", columns=format_truncated_list(by_permit, words))
+        row.columns_withheld = tuple(withheld_names)
+    elif permit_columns:
+        yield wording("row.permit_columns", columns=format_truncated_list(permit_columns, wording))
 
 
 def find_version_classes(past: GovernanceHistory, epoch: bytes, version: StoredRecord) -> set[str]:

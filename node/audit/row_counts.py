@@ -8,14 +8,14 @@ from typing import Final
 from comity.node.audit.csv_escaping import format_csv_cell
 from comity.node.audit.out_of_date_versions import OutOfDateVersions
 from comity.node.audit.row_filter import ReportQuery
-from comity.node.audit.rows import OUTCOMES, WITH_RETURNED, ReportRow
+from comity.node.audit.rows import OUTCOMES, RETURNED_COLUMNS_FORMAT, ReportRow
 from comity.node.audit.templates import Requirement, load_templates
 from comity.node.audit.wording import load_wording
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
-SHOWN_MAX: Final = 1_000
-_USUAL: Final = ("execute", "voted")
-TOTALS: Final = (
+DISPLAYED_ROWS_MAX: Final = 1_000
+_ROUTINE_OUTCOMES: Final = ("execute", "voted")
+DEFAULT_GROUPINGS: Final = (
     Requirement("", "", by=("purpose",)),
     Requirement("", "", by=("member", "requester", "orchestrator")),
 )
@@ -25,49 +25,51 @@ class RowTally:
     """Counts rows, and keeps those that the page shows."""
 
     def __init__(self, question: ReportQuery, form: int) -> None:
-        self._is_by_table, self.words = form >= WITH_RETURNED, load_wording(form)
+        self._uses_returned_columns, self.wording = form >= RETURNED_COLUMNS_FORMAT, load_wording(form)
         self.template = load_templates(form).get(question.template)
-        demands = (*TOTALS, *(self.template.demands if self.template is not None else ()))
+        requirements = (*DEFAULT_GROUPINGS, *(self.template.demands if self.template is not None else ()))
         self.groups = {
-            (demand.by, demand.outcomes): Counter[tuple[str, ...]]() for demand in demands if demand.by
+            (requirement.by, requirement.outcomes): Counter[tuple[str, ...]]()
+            for requirement in requirements
+            if requirement.by
         }
         self.days = Counter[tuple[str, str]]()
         self.epochs: set[int | None] = set()
         self.rows = self.unproved = self.with_findings = self.outside = 0
-        self._question, self._period = (
+        self._query, self._period = (
             question,
             (format_utc_timestamp(question.since), format_utc_timestamp(question.before)),
         )
-        self.old = OutOfDateVersions(self.words)
-        self._kept: dict[bool, list[ReportRow]] = {True: [], False: []}
+        self.out_of_date = OutOfDateVersions(self.wording)
+        self._display_candidates: dict[bool, list[ReportRow]] = {True: [], False: []}
 
     def add_row(self, row: ReportRow) -> None:
         self.rows += 1
         self.unproved += not row.bundle
         is_in_period = self._period[0] <= row.at < self._period[1]
-        self.outside += not (is_in_period and self._question.matches(row))
+        self.outside += not (is_in_period and self._query.matches(row))
         self.days[row.at[:10], row.outcome] += 1
         self.epochs.add(row.epoch)
-        self.old.add_row(row)
+        self.out_of_date.add_row(row)
         for (by, outcomes), counts in self.groups.items():
             if "classes_left" in by and not row.classes_left:
                 continue
-            if "columns_withheld" in by and self._is_by_table and not row.versions:
+            if "columns_withheld" in by and self._uses_returned_columns and not row.versions:
                 continue
             if not outcomes or row.outcome in outcomes:
                 counts[tuple(self._get_group_value(row, name) for name in by)] += 1
         self.with_findings += bool(row.found_since)
         is_notable = row.approved_by or row.declined_by or row.taken_back or row.found_since
-        kept = self._kept[row.outcome in _USUAL and not is_notable]
-        if len(kept) < SHOWN_MAX:
-            kept.append(row)
+        candidates = self._display_candidates[row.outcome in _ROUTINE_OUTCOMES and not is_notable]
+        if len(candidates) < DISPLAYED_ROWS_MAX:
+            candidates.append(row)
 
     def _get_group_value(self, row: ReportRow, name: str) -> str:
         if name == "recipient" and row.classes_left:
-            return row.recipient or self.words("page.not_recorded")
-        if name == "columns_withheld" and self._is_by_table:
+            return row.recipient or self.wording("page.not_recorded")
+        if name == "columns_withheld" and self._uses_returned_columns:
             # A record may only count a withheld column.
-            return format_csv_cell(row.columns_withheld) or self.words("page.none_by_name")
+            return format_csv_cell(row.columns_withheld) or self.wording("page.none_by_name")
         return (
             row.at[: 10 if name == "day" else 7]
             if name in ("day", "month")
@@ -82,4 +84,7 @@ class RowTally:
 
     def select_displayed_rows(self) -> list[ReportRow]:
         """The rows of the page. If there are too many, plain permits are left out first."""
-        return sorted([*self._kept[False], *self._kept[True]][:SHOWN_MAX], key=lambda row: row.at)
+        return sorted(
+            [*self._display_candidates[False], *self._display_candidates[True]][:DISPLAYED_ROWS_MAX],
+            key=lambda row: row.at,
+        )

@@ -35,15 +35,15 @@ class ReportQuery(msgspec.Struct, frozen=True, kw_only=True):
 
     def matches(self, row: ReportRow) -> bool:
         """Whether a row meets all conditions."""
-        asking = (row.requester, *row.on_behalf_of)
+        requesters = (row.requester, *row.on_behalf_of)
         others = (*row.approved_by, *row.declined_by, *row.authors, *row.reviewers, *row.looked_by)
         return (
             (not self.outcomes or self._matches_outcome(row))
             and (not self.purposes or row.purpose in self.purposes)
             and (not self.classes or self._matches_class(row))
             and (not self.assets or any(map(self._matches_asset, (row.asset, *row.inputs))))
-            and (not self.people or matches_any_name(self.people, (*asking, *others)))
-            and (not self.agents or matches_any_name(self.agents, asking))
+            and (not self.people or matches_any_name(self.people, (*requesters, *others)))
+            and (not self.agents or matches_any_name(self.agents, requesters))
             and (not self.partners or self._matches_partner(row))
         )
 
@@ -53,12 +53,14 @@ class ReportQuery(msgspec.Struct, frozen=True, kw_only=True):
 
     def _matches_class(self, row: ReportRow) -> bool:
         # Nothing shows that data without any known class have not this one.
-        held = (*row.classes, *row.input_classes)
-        is_unknown = not held and row.epoch is None
-        return is_unknown or any(is_class_within(name, wanted) for name in held for wanted in self.classes)
+        row_classes = (*row.classes, *row.input_classes)
+        is_unknown = not row_classes and row.epoch is None
+        return is_unknown or any(
+            is_class_within(name, filter_class) for name in row_classes for filter_class in self.classes
+        )
 
-    def _matches_asset(self, written: str) -> bool:
-        asset = escape_asset_name(written)
+    def _matches_asset(self, asset_text: str) -> bool:
+        asset = escape_asset_name(asset_text)
         return any(matches_pattern(pattern, get_extract_source(asset) or asset) for pattern in self.assets)
 
     def _matches_partner(self, row: ReportRow) -> bool:
@@ -78,7 +80,7 @@ class ReportQuery(msgspec.Struct, frozen=True, kw_only=True):
         return [(name, " or ".join(values)) for name, values in filters.items() if values]
 
 
-def matches_any_name(wanted: tuple[str, ...], names: Iterable[str]) -> bool:
+def matches_any_name(filter_names: tuple[str, ...], names: Iterable[str]) -> bool:
     """Whether one of some names is wanted, as a whole or by its end."""
-    ends = tuple(f"/{name.removeprefix('spiffe://')}" for name in wanted)
-    return any(f"/{name.partition(' ')[0]}".endswith(ends) for name in names)
+    suffixes = tuple(f"/{name.removeprefix('spiffe://')}" for name in filter_names)
+    return any(f"/{name.partition(' ')[0]}".endswith(suffixes) for name in names)

@@ -12,22 +12,22 @@ from comity.attestation.state_machines.releases import (
     compute_release_subject,
     list_copy_approval_ids,
 )
-from comity.node.audit.adverse_records import ADVERSE, RelatedRecordLookup
+from comity.node.audit.adverse_records import ADVERSE_RECORD_KINDS, RelatedRecordLookup
 from comity.node.audit.past_governance import RecordFinder
-from comity.node.audit.rows_from_records import ABOUT_COPIES, RowSource, get_observed_version_id
-from comity.node.client.result_preview_schemas import LOOKED
+from comity.node.audit.rows_from_records import COPY_EVENT_OUTCOMES, RowSource, get_observed_version_id
+from comity.node.client.result_preview_schemas import PREVIEW_CLAIM
 from comity.node.store.history import HeaderSummary, HistoryReader, StoredRecord
 from comity.protocol.bodies.execution import MaterializationRecord, VoteRequest
 from comity.protocol.bodies.governance import Credential
-from comity.protocol.limits import ASK_AGE_S_MAX
+from comity.protocol.limits import VOTE_REQUEST_AGE_S_MAX
 
-READ_MAX = 20_000
+CACHED_RECORDS_MAX = 20_000
 """Records that stay in memory beside those of the bundle that is being made."""
-LOOKED_BACK_S = 2 * ASK_AGE_S_MAX
+LOOKBACK_S = 2 * VOTE_REQUEST_AGE_S_MAX
 """An intent is open for a week. The work under its last permit may take another week."""
-NEED_VERSION = (LOOKED, COPY_WAITS, DELETED)
+WRITER_ONLY_CLAIMS = (PREVIEW_CLAIM, COPY_WAITS, DELETED)
 """The claims that count only from the writer of the version that they name."""
-_EVENTS = ("vote", "permit", "refusal", "observation", "actuation")
+_EVENT_KINDS = ("vote", "permit", "refusal", "observation", "actuation")
 
 
 def index_by_subject(records: Iterable[StoredRecord]) -> RelatedRecordLookup:
@@ -43,43 +43,48 @@ def index_adverse_records(store: HistoryReader) -> RelatedRecordLookup:
     """Return a function that finds the adverse records about a subject, of any time."""
     return index_by_subject(
         record
-        for record in store.list_governance_records(*ADVERSE)
+        for record in store.list_governance_records(*ADVERSE_RECORD_KINDS)
         if record.kind.is_adverse(record.header.outcome)
     )
 
 
 def collect_intent_records(
-    intent: StoredRecord, about: RelatedRecordLookup, against: RelatedRecordLookup, find: RecordFinder
+    intent: StoredRecord,
+    find_related: RelatedRecordLookup,
+    find_adverse: RelatedRecordLookup,
+    find: RecordFinder,
 ) -> RowSource:
     """The matter of an intent. Only its own organization decides on it, and records its results.
 
     It has each member's newest vote, unless a decision is as new. `against` finds only adverse records.
     """
-    member, needed, votes, decided = (
+    member, needed, votes, decision_times = (
         intent.header.member,
         list[StoredRecord](),
         list[StoredRecord](),
         list[int](),
     )
-    for record in about(intent.id):
+    for record in find_related(intent.id):
         kind, body = record.header.kind, record.body
         if kind == "vote" and body.intent == intent.id:
             votes.append(record)
         elif kind in ("permit", "refusal") and (record.header.member, body.intent) == (member, intent.id):
-            decided.append(body.t)
-            versions = [r for r in about(record.id) if _is_committed_version(r) and r.header.member == member]
-            undoings = [
-                r for version in versions for r in against(version.id) if r.header.kind == "actuation"
+            decision_times.append(body.t)
+            versions = [
+                r for r in find_related(record.id) if _is_committed_version(r) and r.header.member == member
             ]
-            needed += (record, *versions, *(r for r in undoings if r.header.member == member))
+            rollbacks = [
+                r for version in versions for r in find_adverse(version.id) if r.header.kind == "actuation"
+            ]
+            needed += (record, *versions, *(r for r in rollbacks if r.header.member == member))
         elif kind == "observation" and is_approval_or_decline(record):
-            needed += (record, *_find_revocations(record, against))
-    if decided:
-        last = max(decided)
+            needed += (record, *_find_revocations(record, find_adverse))
+    if decision_times:
+        last = max(decision_times)
         votes = [vote for vote in votes if vote.body.t > last and _matches_vote_request(vote, intent, find)]
     newest = {v.header.member: v for v in sorted(votes, key=lambda vote: (vote.body.t, vote.id))}
-    if newest or not decided:
-        needed += (*newest.values(), *_find_revocations(intent, against))
+    if newest or not decision_times:
+        needed += (*newest.values(), *_find_revocations(intent, find_adverse))
     return RowSource(intent, needed)
 
 
@@ -91,32 +96,43 @@ def is_approval_or_decline(observation: StoredRecord) -> bool:
 
 def _matches_vote_request(vote: StoredRecord, intent: StoredRecord, find: RecordFinder) -> bool:
     """Whether a vote answers an ask. Otherwise any member could make a decided request look open."""
-    ask = find(vote.body.ask)
-    if ask is None or not isinstance(ask.body, VoteRequest):
+    vote_request = find(vote.body.ask)
+    if vote_request is None or not isinstance(vote_request.body, VoteRequest):
         return False
-    return (ask.header.member, ask.body.intent, ask.body.t) == (intent.header.member, intent.id, vote.body.t)
+    return (vote_request.header.member, vote_request.body.intent, vote_request.body.t) == (
+        intent.header.member,
+        intent.id,
+        vote.body.t,
+    )
 
 
-def _find_revocations(record: StoredRecord, against: RelatedRecordLookup) -> list[StoredRecord]:
-    return [objection for objection in against(record.id) if objection.header.kind == "revocation"]
+def _find_revocations(record: StoredRecord, find_adverse: RelatedRecordLookup) -> list[StoredRecord]:
+    return [
+        adverse_record
+        for adverse_record in find_adverse(record.id)
+        if adverse_record.header.kind == "revocation"
+    ]
 
 
 def collect_copy_records(
-    observation: StoredRecord, version: StoredRecord | None, against: RelatedRecordLookup, find: RecordFinder
+    observation: StoredRecord,
+    version: StoredRecord | None,
+    find_adverse: RelatedRecordLookup,
+    find: RecordFinder,
 ) -> RowSource:
-    """The matter of one of `ABOUT_COPIES`, with a version if that is of the asset, and the approvals that it names."""
-    about: list[StoredRecord] = []
+    """The matter of one of `COPY_EVENT_OUTCOMES`, with a version if that is of the asset, and the approvals that it names."""
+    related: list[StoredRecord] = []
     if version is not None and _is_committed_version(version):
         fits = get_observed_version_id(observation) in (
             version.id,
             compute_release_subject(version.body.asset),
         )
-        about = [version] if fits else []
-    named = (find(parse_record_id(text)) for text in list_copy_approval_ids(observation.body))
-    wanted = (RELEASED_TO, "approved", observation.header.subject)
-    statements = (record for record in named if record and is_copy_observation(record))
-    about += (r for r in statements if (r.body.claim, r.header.outcome, r.header.subject) == wanted)
-    return RowSource(observation, [*about, *_find_revocations(observation, against)])
+        related = [version] if fits else []
+    referenced = (find(parse_record_id(text)) for text in list_copy_approval_ids(observation.body))
+    expected = (RELEASED_TO, "approved", observation.header.subject)
+    statements = (record for record in referenced if record and is_copy_observation(record))
+    related += (r for r in statements if (r.body.claim, r.header.outcome, r.header.subject) == expected)
+    return RowSource(observation, [*related, *_find_revocations(observation, find_adverse)])
 
 
 def parse_record_id(text: str) -> bytes:
@@ -128,7 +144,8 @@ def parse_record_id(text: str) -> bytes:
 
 def is_copy_observation(record: StoredRecord) -> bool:
     is_claimed = (
-        record.header.kind == "observation" and (record.body.claim, record.header.outcome) in ABOUT_COPIES
+        record.header.kind == "observation"
+        and (record.body.claim, record.header.outcome) in COPY_EVENT_OUTCOMES
     )
     return is_claimed and bool(record.header.subject)
 
@@ -136,8 +153,8 @@ def is_copy_observation(record: StoredRecord) -> bool:
 def has_authorized_signer(
     observation: StoredRecord, version: StoredRecord | None, find: RecordFinder
 ) -> bool:
-    """A look or another claim in `NEED_VERSION` counts only from the version's writer. Anybody could sign it."""
-    if observation.body.claim not in NEED_VERSION:
+    """A look or another claim in `WRITER_ONLY_CLAIMS` counts only from the version's writer. Anybody could sign it."""
+    if observation.body.claim not in WRITER_ONLY_CLAIMS:
         return True
     if version is None or not _is_committed_version(version):
         return False
@@ -145,10 +162,10 @@ def has_authorized_signer(
         version.id,
         version.header.member,
     )
-    above = find(observation.authority) if observation.authority is not None else None
+    authority = find(observation.authority) if observation.authority is not None else None
     # A person signs a look, and the writer's node says that it has kept or deleted a version.
-    is_by_person = above is not None and isinstance(above.body, Credential)
-    return is_own and is_by_person == (observation.body.claim == LOOKED)
+    is_by_person = authority is not None and isinstance(authority.body, Credential)
+    return is_own and is_by_person == (observation.body.claim == PREVIEW_CLAIM)
 
 
 def _is_committed_version(record: StoredRecord) -> bool:
@@ -156,16 +173,20 @@ def _is_committed_version(record: StoredRecord) -> bool:
 
 
 def iter_row_sources(
-    store: HistoryReader, noted: Iterable[StoredRecord], against: RelatedRecordLookup, since: int, before: int
+    store: HistoryReader,
+    candidates: Iterable[StoredRecord],
+    find_adverse: RelatedRecordLookup,
+    since: int,
+    before: int,
 ) -> Iterator[RowSource]:
     """The requests that were made, voted on, answered or worked on in a period, and its copies, among some records."""
     newest = {
         compute_release_subject(asset): version for asset, version in store.read_latest_versions().items()
     }
-    for root in noted:
-        if len(store.read) > READ_MAX:
-            store.read.clear()
-        store.read[root.id] = root
+    for root in candidates:
+        if len(store.cache) > CACHED_RECORDS_MAX:
+            store.cache.clear()
+        store.cache[root.id] = root
         if is_copy_observation(root):
             subject = get_observed_version_id(root)
             version = (
@@ -174,30 +195,32 @@ def iter_row_sources(
                 else store.find(subject)
             )
             if has_authorized_signer(root, version, store.find):
-                yield collect_copy_records(root, version, against, store.find)
+                yield collect_copy_records(root, version, find_adverse, store.find)
         elif root.header.kind == "intent":
-            matter = collect_intent_records(root, store.find_by_subject, against, store.find)
+            row_source = collect_intent_records(root, store.find_by_subject, find_adverse, store.find)
             if root.header.at >= since or any(
-                since <= at < before for at in _iter_event_times(matter, store)
+                since <= at < before for at in _iter_event_times(row_source, store)
             ):
-                yield matter
+                yield row_source
 
 
 def find_related_intent(store: HistoryReader, header: HeaderSummary) -> StoredRecord | None:
     """The intent that a vote, a decision, an answer, a version or a rollback is about."""
-    if len(store.read) > READ_MAX:
-        store.read.clear()
-    while header.kind in _EVENTS and (subject := store.find(b"".join(header.subject[:1]))):
+    if len(store.cache) > CACHED_RECORDS_MAX:
+        store.cache.clear()
+    while header.kind in _EVENT_KINDS and (subject := store.find(b"".join(header.subject[:1]))):
         header = subject.header
         if header.kind == "intent":
             return subject
     return None
 
 
-def _iter_event_times(matter: RowSource, store: HistoryReader) -> Iterator[int]:
+def _iter_event_times(row_source: RowSource, store: HistoryReader) -> Iterator[int]:
     """The times at which something happened to a request, with those of all votes."""
-    votes = (record for record in store.find_by_subject(matter.root.id) if record.header.kind == "vote")
-    return (record.header.at for record in (*matter.about, *votes) if record.header.kind in _EVENTS)
+    votes = (record for record in store.find_by_subject(row_source.root.id) if record.header.kind == "vote")
+    return (
+        record.header.at for record in (*row_source.related, *votes) if record.header.kind in _EVENT_KINDS
+    )
 
 
 def _find_version_at_approval(

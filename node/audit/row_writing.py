@@ -13,7 +13,7 @@ from comity.node.audit.adverse_records import AdverseRecordFinder
 from comity.node.audit.bundling import ReportBundleBuilder
 from comity.node.audit.completeness import compute_log_verdict
 from comity.node.audit.file_encoding import (
-    RULE_KINDS,
+    POLICY_RECORD_KINDS,
     encode_csv_header,
     encode_csv_row,
     encode_jsonl_row,
@@ -29,7 +29,7 @@ from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.audit.row_counts import RowTally
 from comity.node.audit.rows import ReportRow
 from comity.node.audit.rows_from_records import RowSource
-from comity.node.audit.statement import CSV, LINES, PAGE, ReportStatement
+from comity.node.audit.statement import CSV_FILE, HTML_FILE, JSONL_FILE, ReportStatement
 from comity.node.store.history import HistoryReader, StoredRecord
 from comity.protocol.limits import BUNDLE_TARGETS_MAX
 from comity.protocol.serialization.name_escaping import escape_asset_name
@@ -47,43 +47,50 @@ class ReportWriter:
         bundler: ReportBundleBuilder,
     ) -> None:
         self.folder, self.audit, self.store, self.past, self.bundler = folder, audit, store, past, bundler
-        past.form = audit.v
+        past.format_version = audit.v
         self.tally = RowTally(audit.question, audit.v)
         self._batch: list[tuple[RowSource, list[ReportRow], list[bytes]]] = []
         self._targets: dict[bytes, None] = {}
         self._batches = 0
-        self._rules: set[bytes] = set()
-        self._against = row_sources.index_adverse_records(store)
-        self._findings = AdverseRecordFinder(past, self._against)
+        self._written_policy_ids: set[bytes] = set()
+        self._find_adverse = row_sources.index_adverse_records(store)
+        self._findings = AdverseRecordFinder(past, self._find_adverse)
 
-    def write_rows(self, noted: Iterable[StoredRecord], told: OnProgress, *, with_bundles: bool) -> None:
+    def write_rows(
+        self, candidates: Iterable[StoredRecord], progress: OnProgress, *, with_bundles: bool
+    ) -> None:
         """Write the rows of the matters among some records, with their bundles and policies."""
-        question, store = self.audit.question, self.store
-        total = store.count("intent", question.since, question.before)
+        query, store = self.audit.question, self.store
+        total = store.count("intent", query.since, query.before)
         for name in ("policies", "bundles")[: 1 + with_bundles]:
             (self.folder / name).mkdir()
-        with (self.folder / CSV).open("wb") as sheet, (self.folder / LINES).open("wb") as lines:
-            sheet.write(encode_csv_header(self.audit))
-            for done, matter in enumerate(
-                row_sources.iter_row_sources(store, noted, self._against, question.since, question.before)
+        with (
+            (self.folder / CSV_FILE).open("wb") as csv_file,
+            (self.folder / JSONL_FILE).open("wb") as jsonl_file,
+        ):
+            csv_file.write(encode_csv_header(self.audit))
+            for done, row_source in enumerate(
+                row_sources.iter_row_sources(store, candidates, self._find_adverse, query.since, query.before)
             ):
-                rows = [row for row in matter.derive_rows(self.past, self._findings) if question.matches(row)]
-                targets = _list_bundle_targets(matter, rows, store) if rows else []
+                rows = [
+                    row for row in row_source.derive_rows(self.past, self._findings) if query.matches(row)
+                ]
+                targets = _list_bundle_targets(row_source, rows, store) if rows else []
                 if len(self._targets) + len(targets) > BUNDLE_TARGETS_MAX:
-                    self._flush_batch(sheet, lines, with_bundles=with_bundles)
+                    self._flush_batch(csv_file, jsonl_file, with_bundles=with_bundles)
                 if rows:
-                    self._batch.append((matter, rows, targets))
+                    self._batch.append((row_source, rows, targets))
                     self._targets.update(dict.fromkeys(targets))
                 if done % 100 == 0:
-                    told("writing decisions", min(done, total), total)
-            self._flush_batch(sheet, lines, with_bundles=with_bundles)
+                    progress("writing decisions", min(done, total), total)
+            self._flush_batch(csv_file, jsonl_file, with_bundles=with_bundles)
         self.audit.totals = self.tally.count_by_outcome()
         for number, epoch in enumerate(self.past.epochs.values()):
             if number in self.tally.epochs:
                 records = [
                     rules
                     for key in epoch.list_taxonomy_and_policies()
-                    if (rules := self.past.governing.get(key))
+                    if (rules := self.past.policy_records.get(key))
                 ]
                 self._write_policy_files(records)
         self.audit.epochs = list_policy_paths_by_epoch(self.past.epochs.values(), self.tally.epochs)
@@ -92,47 +99,49 @@ class ReportWriter:
         """Derive the verdict from the files, as a stranger does, and write the page."""
         roots = Roots(self.store.coalition, 0, self.store.coalition, "", 0)
         verdict = compute_log_verdict(self.folder, self.audit, roots, read_report_rows(self.folder), progress)
-        (self.folder / PAGE).write_bytes(render_html_report(self.audit, self.tally, verdict))
+        (self.folder / HTML_FILE).write_bytes(render_html_report(self.audit, self.tally, verdict))
         return verdict
 
-    def _flush_batch(self, sheet: BinaryIO, lines: BinaryIO, *, with_bundles: bool) -> None:
+    def _flush_batch(self, csv_file: BinaryIO, jsonl_file: BinaryIO, *, with_bundles: bool) -> None:
         """Write the bundles of the matters that have gathered, and then their rows."""
         if not self._batch:
             return
         self._batches += 1
-        name, fetches, proved = f"{self._batches:04}", self.bundler.fetches, set[bytes]()
-        for part, (targets, held) in enumerate(self.bundler.iter_bundles(list(self._targets))):
-            proved.update(held)
-            self._write_policy_files(held.values())
+        name, fetches, proved = f"{self._batches:04}", self.bundler.fetch_count, set[bytes]()
+        for part, (targets, bundle_records) in enumerate(self.bundler.iter_bundles(list(self._targets))):
+            proved.update(bundle_records)
+            self._write_policy_files(bundle_records.values())
             if with_bundles:
                 path = self.folder / "bundles" / f"{name}{f'-{part + 1}' if part else ''}.bundle"
-                path.write_bytes(self.bundler.encode_bundle(targets, held))
-            self.store.read = {} if part else self.store.read
-        of_stranger = AdverseRecordFinder(
-            self.past, lambda i: [e for e in self._against(i) if e.id in self._targets]
+                path.write_bytes(self.bundler.encode_bundle(targets, bundle_records))
+            self.store.cache = {} if part else self.store.cache
+        verifier_findings = AdverseRecordFinder(
+            self.past, lambda i: [e for e in self._find_adverse(i) if e.id in self._targets]
         )
-        for matter, first, targets in self._batch:
-            rows, is_proved = first, with_bundles and self.bundler.unproved.isdisjoint(targets)
-            inputs = matter.root.body.collect_input_ids() if matter.root.header.kind == "intent" else ()
+        for row_source, initial_rows, targets in self._batch:
+            rows, is_proved = initial_rows, with_bundles and self.bundler.unprovable.isdisjoint(targets)
+            inputs = (
+                row_source.root.body.collect_input_ids() if row_source.root.header.kind == "intent" else ()
+            )
             # A stranger lacks the inputs that no ask relied on, and so the findings on them.
-            if self.bundler.fetches > fetches or (
-                is_proved and (matter.proofs or not proved.issuperset(inputs))
+            if self.bundler.fetch_count > fetches or (
+                is_proved and (row_source.proofs or not proved.issuperset(inputs))
             ):
-                findings = of_stranger if is_proved else self._findings
-                rows = self._rederive_rows(matter, first, proved if is_proved else None, findings)
+                findings = verifier_findings if is_proved else self._findings
+                rows = self._rederive_rows(row_source, initial_rows, proved if is_proved else None, findings)
             for row in rows:
                 versions = (
                     self.store.find(bytes.fromhex(hex_id)) for hex_id in row.versions if row.obligations
                 )
-                counted = sum(map(self.store.count_withheld_rows, filter(None, versions)))
-                self.tally.add_row(finalize_row(self.audit, row, name if is_proved else "", counted))
-                sheet.write(encode_csv_row(self.audit, row))
-                lines.write(encode_jsonl_row(self.audit, row))
-        self._batch, self._targets, self.store.read = [], {}, {}
+                rows_withheld = sum(map(self.store.count_withheld_rows, filter(None, versions)))
+                self.tally.add_row(finalize_row(self.audit, row, name if is_proved else "", rows_withheld))
+                csv_file.write(encode_csv_row(self.audit, row))
+                jsonl_file.write(encode_jsonl_row(self.audit, row))
+        self._batch, self._targets, self.store.cache = [], {}, {}
 
     def _rederive_rows(
         self,
-        matter: RowSource,
+        row_source: RowSource,
         rows: list[ReportRow],
         proved: set[bytes] | None,
         findings: AdverseRecordFinder,
@@ -140,14 +149,14 @@ class ReportWriter:
         """The same rows, from the records that were fetched meanwhile, and only from those that a stranger has."""
         assets, chosen, find = {row.asset for row in rows}, set(map(get_row_key, rows)), self.store.find
 
-        def find_proved(wanted: bytes) -> StoredRecord | None:
-            return find(wanted) if proved is None or wanted in proved else None
+        def find_proved(record_id: bytes) -> StoredRecord | None:
+            return find(record_id) if proved is None or record_id in proved else None
 
         self.past.find = find_proved
         try:
             return [
                 row
-                for row in matter.derive_rows(self.past, findings)
+                for row in row_source.derive_rows(self.past, findings)
                 if get_row_key(row) in chosen
                 or row.recipient
                 or (row.asset in assets and self.audit.question.matches(row))
@@ -157,20 +166,22 @@ class ReportWriter:
 
     def _write_policy_files(self, records: Iterable[StoredRecord]) -> None:
         new = [
-            record for record in records if record.header.kind in RULE_KINDS and record.id not in self._rules
+            record
+            for record in records
+            if record.header.kind in POLICY_RECORD_KINDS and record.id not in self._written_policy_ids
         ]
-        self._rules.update(record.id for record in new)
+        self._written_policy_ids.update(record.id for record in new)
         for name, data in iter_policy_files(new):
             (self.folder / name).write_bytes(data)
 
 
-def _list_bundle_targets(matter: RowSource, rows: list[ReportRow], store: HistoryReader) -> list[bytes]:
+def _list_bundle_targets(row_source: RowSource, rows: list[ReportRow], store: HistoryReader) -> list[bytes]:
     """The records that prove some rows of a matter. The intent is a dependency of its decision."""
-    chosen, root = {escape_asset_name(row.asset) for row in rows}, matter.root
-    about = [r for r in matter.about if r.header.kind != "actuation" or r.body.asset in chosen]
-    proofs = sorted({i for asset in {row.asset for row in rows} for i in matter.proofs.get(asset, ())})
+    chosen, root = {escape_asset_name(row.asset) for row in rows}, row_source.root
+    related = [r for r in row_source.related if r.header.kind != "actuation" or r.body.asset in chosen]
+    proofs = sorted({i for asset in {row.asset for row in rows} for i in row_source.proofs.get(asset, ())})
     if root.header.kind != "intent":
-        return [root.id, *(record.id for record in about), *proofs]
+        return [root.id, *(record.id for record in related), *proofs]
     credential = [root.body.credential] if store.find(root.body.credential) is not None else []
     is_decided = any(row.decision for row in rows)
-    return [*credential, *([] if is_decided else [root.id]), *(record.id for record in about), *proofs]
+    return [*credential, *([] if is_decided else [root.id]), *(record.id for record in related), *proofs]

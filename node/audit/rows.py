@@ -6,14 +6,14 @@ from typing import Final
 
 import msgspec
 
-from comity.node.audit.wording import NEWEST_FORM, Wording, load_wording
+from comity.node.audit.wording import NEWEST_FORMAT, Wording, load_wording
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.serialization.identifiers import PRODUCTION
 
-OUTCOMES: Final = load_wording(NEWEST_FORM).sections["outcome"]
+OUTCOMES: Final = load_wording(NEWEST_FORMAT).sections["outcome"]
 """The outcomes of rows, each with its meaning in the newest format. Totals are listed in this order in all formats."""
 Strings = tuple[str, ...]
-WITH_RETURNED: Final = 6
+RETURNED_COLUMNS_FORMAT: Final = 6
 """The first form whose rows go by the columns that a table had, and have `classes_left`."""
 
 
@@ -144,100 +144,103 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     records do not show whether anyone fetched an export."""
 
 
-def describe_row(row: ReportRow, form: int = NEWEST_FORM) -> str:
+def describe_row(row: ReportRow, format_version: int = NEWEST_FORMAT) -> str:
     """A row in plain words. Its `text` has the reasons so far."""
-    words = load_wording(form)
-    to = words("name.every_member") if row.recipient == "*" else row.recipient
+    wording = load_wording(format_version)
+    recipient = wording("name.every_member") if row.recipient == "*" else row.recipient
     if row.outcome == "deleted":
-        sentences = [words("row.out_of_date", version="".join(row.versions)[:16], asset=row.asset), row.text]
-    elif row.outcome in words.sections["result"]:
+        sentences = [
+            wording("row.out_of_date", version="".join(row.versions)[:16], asset=row.asset),
+            row.text,
+        ]
+    elif row.outcome in wording.sections["result"]:
         version = row.asset
         for hex_id in row.versions:
-            version = words("record.version", id=hex_id[:16], asset=version)
-        who = ", ".join((*row.approved_by, *row.declined_by, *row.looked_by)) or row.member
-        sentences = [words(f"result.{row.outcome}", who=who, version=version, to=to), row.text]
+            version = wording("record.version", id=hex_id[:16], asset=version)
+        people = ", ".join((*row.approved_by, *row.declined_by, *row.looked_by)) or row.member
+        sentences = [wording(f"result.{row.outcome}", who=people, version=version, to=recipient), row.text]
     elif row.recipient:
-        who, is_copy = ", ".join(row.approved_by), row.outcome == "copied"
+        people, is_copy = ", ".join(row.approved_by), row.outcome == "copied"
         event = "row.copied" if is_copy else "row.copies_approved"
-        event = "row.fetched" if is_first_fetch(row, words) else event
+        event = "row.fetched" if is_first_fetch(row, wording) else event
         sentences = [
-            words(event, member=row.member, names=who, asset=row.asset, to=to),
-            words("row.version_approved", names=who) if who and is_copy else "",
+            wording(event, member=row.member, names=people, asset=row.asset, to=recipient),
+            wording("row.version_approved", names=people) if people and is_copy else "",
             row.text,
         ]
     else:
-        sentences = _describe_request(row, words, form)
-    sentences.append(words("row.taken_back", count=len(row.taken_back)) if row.taken_back else "")
+        sentences = _describe_request(row, wording, format_version)
+    sentences.append(wording("row.taken_back", count=len(row.taken_back)) if row.taken_back else "")
     return " ".join(filter(None, sentences))
 
 
-def is_first_fetch(row: ReportRow, words: Wording) -> bool:
+def is_first_fetch(row: ReportRow, wording: Wording) -> bool:
     """Return whether a copy is a partner's first fetch. Rows record this only as a frozen phrase in `own_word`."""
-    return words("own.fetched_marker") in row.own_word
+    return wording("own.fetched_marker") in row.own_word
 
 
-def _describe_request(row: ReportRow, words: Wording, form: int) -> list[str]:
+def _describe_request(row: ReportRow, wording: Wording, format_version: int) -> list[str]:
     def format_people(key: str, names: Strings) -> str:
-        return words(key, names=", ".join(names)) if names else ""
+        return wording(key, names=", ".join(names)) if names else ""
 
-    request = words(
+    request = wording(
         "row.request",
-        requester=_describe_requester(row, words),
+        requester=_describe_requester(row, wording),
         behalf=format_people("row.behalf", row.on_behalf_of),
-        action=_describe_action(row, words),
-        environment=words("row.environment", realm=row.realm) if row.realm != PRODUCTION else "",
+        action=_describe_action(row, wording),
+        environment=wording("row.environment", realm=row.realm) if row.realm != PRODUCTION else "",
         purpose=row.purpose,
     )
     # Only the record of a version shows that its step kept to the permit.
-    is_seen = row.versions and words("own.unseen") not in row.own_word
+    is_seen = row.versions and wording("own.unseen") not in row.own_word
     columns = "row.withheld_columns" if is_seen else "row.permit_columns"
     partitions = "row.withheld_partitions" if is_seen else "row.permit_partitions"
     declined = "row.declined_by" if row.outcome == "declined" else "row.declined_earlier_by"
-    has_columns = row.columns_withheld and form < WITH_RETURNED
+    has_columns = row.columns_withheld and format_version < RETURNED_COLUMNS_FORMAT
     return [
         request,
-        "" if row.answer else _describe_outcome(row, words),
+        "" if row.answer else _describe_outcome(row, wording),
         format_people("row.approved_by", row.approved_by),
         format_people("row.authors", row.authors),
         format_people("row.reviewers", row.reviewers),
-        *(words("row.forge_review", name=name) for name in row.forge_reviews),
-        *(words("row.vouched_by", voucher=voucher) for voucher in row.vouched_by),
+        *(wording("row.forge_review", name=name) for name in row.forge_reviews),
+        *(wording("row.vouched_by", voucher=voucher) for voucher in row.vouched_by),
         format_people(declined, row.declined_by),
-        words(columns, columns=format_truncated_list(row.columns_withheld, words)) if has_columns else "",
-        words(partitions, count=row.partitions_withheld) if row.partitions_withheld else "",
+        wording(columns, columns=format_truncated_list(row.columns_withheld, wording)) if has_columns else "",
+        wording(partitions, count=row.partitions_withheld) if row.partitions_withheld else "",
         row.text,
-        words("row.versions", count=len(row.versions)) if row.versions else "",
+        wording("row.versions", count=len(row.versions)) if row.versions else "",
     ]
 
 
-def _describe_action(row: ReportRow, words: Wording) -> str:
-    if row.text.startswith(words("row.offered")) and not row.versions:
-        return words("row.read_offered", asset=get_extract_source(row.asset) or row.asset)
+def _describe_action(row: ReportRow, wording: Wording) -> str:
+    if row.text.startswith(wording("row.offered")) and not row.versions:
+        return wording("row.read_offered", asset=get_extract_source(row.asset) or row.asset)
     if not row.inputs:
-        return words("row.make", asset=row.asset)
-    inputs = format_truncated_list(row.inputs, words)
-    return words(
+        return wording("row.make", asset=row.asset)
+    inputs = format_truncated_list(row.inputs, wording)
+    return wording(
         "row.query" if get_extract_source(row.asset) else "row.make_from", asset=row.asset, inputs=inputs
     )
 
 
-def _describe_outcome(row: ReportRow, words: Wording) -> str:
+def _describe_outcome(row: ReportRow, wording: Wording) -> str:
     """Without a vote, the node cannot tell what became of a request: a restore may have lost its decision."""
     if row.outcome == "defer" and not row.votes:
-        return words("row.no_votes")
-    return words("row.outcome", outcome=words(f"outcome.{row.outcome}"))
+        return wording("row.no_votes")
+    return wording("row.outcome", outcome=wording(f"outcome.{row.outcome}"))
 
 
-def _describe_requester(row: ReportRow, words: Wording) -> str:
+def _describe_requester(row: ReportRow, wording: Wording) -> str:
     """The requester, for people. All programs of a node share one credential, whatever its name says."""
     if row.requester_kind != "automation" or row.orchestrator in ("", row.requester.rpartition("/")[2]):
         return row.requester
-    program = words.sections["program"].get(row.orchestrator, row.orchestrator)
+    program = wording.sections["program"].get(row.orchestrator, row.orchestrator)
     if row.requester.endswith("/automation/dagster"):
-        return words("row.shared_requester", program=program, member=row.member)
-    return words("row.program_requester", requester=row.requester, program=program)
+        return wording("row.shared_requester", program=program, member=row.member)
+    return wording("row.program_requester", requester=row.requester, program=program)
 
 
-def format_truncated_list(names: Strings, words: Wording, most: int = 12) -> str:
+def format_truncated_list(names: Strings, wording: Wording, most: int = 12) -> str:
     shown = ", ".join(names[:most])
-    return words("name.shortened", names=shown, count=len(names) - most) if len(names) > most else shown
+    return wording("name.shortened", names=shown, count=len(names) - most) if len(names) > most else shown

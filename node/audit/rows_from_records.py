@@ -30,9 +30,9 @@ from comity.attestation.state_machines.releases import (
 from comity.node.audit.adverse_records import AdverseRecordFinder
 from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.audit.row_columns import describe_enforcement, find_version_classes, set_column_fields
-from comity.node.audit.rows import WITH_RETURNED, ReportRow, Strings
-from comity.node.client.result_preview_schemas import LOOKED
-from comity.node.messages.pooled import PADDED
+from comity.node.audit.rows import RETURNED_COLUMNS_FORMAT, ReportRow, Strings
+from comity.node.client.result_preview_schemas import PREVIEW_CLAIM
+from comity.node.messages.pooled import PADDED_CONTENT_DESCRIPTIONS
 from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.engine_media_types import is_written_externally
 from comity.protocol.bodies.execution import (
@@ -50,14 +50,14 @@ from comity.protocol.pooling.records import EXTRACT_TYPE
 from comity.protocol.serialization.name_escaping import unescape_asset_names, unescape_column_name
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
-FINDINGS_SAID_MAX: Final = 12
+DESCRIBED_FINDINGS_MAX: Final = 12
 """Findings in the text of a row. The field `found_since` has all of them."""
-ABOUT_COPIES: Final = {
+COPY_EVENT_OUTCOMES: Final = {
     (RELEASED_TO, "observed"): "copied",
     (RELEASED_TO, "approved"): "copy_approved",
     (COPY_WAITS, "observed"): "result_waits",
     (COPY_DECLINED, "observed"): "result_declined",
-    (LOOKED, "observed"): "looked",
+    (PREVIEW_CLAIM, "observed"): "looked",
     (DELETED, "withdrawn"): "deleted",
 }
 """The outcome of the row of an observation, by its claim and its own outcome."""
@@ -72,7 +72,7 @@ class RowSource:
     """
 
     root: StoredRecord
-    about: list[StoredRecord]
+    related: list[StoredRecord]
     proofs: dict[str, set[bytes]] = field(default_factory=dict[str, set[bytes]])
 
     def derive_rows(self, past: GovernanceHistory, findings: AdverseRecordFinder) -> list[ReportRow]:
@@ -83,14 +83,18 @@ class RowSource:
             self, past, [f.record for f in adverse if (f.what, f.target.id) == ("revoked", self.root.id)]
         )
         # The version beside an agreement only names the asset.
-        copied = [record for record in self.about if record.id == get_observed_version_id(self.root)]
-        rests_on = [self.root, *_iter_versions_and_credentials(past, copied), *self.list_approvals()]
-        self.add_findings(row, rests_on, self.root.header.at, past, findings)
+        copied = [record for record in self.related if record.id == get_observed_version_id(self.root)]
+        supporting_records = [
+            self.root,
+            *_iter_versions_and_credentials(past, copied),
+            *self.list_approvals(),
+        ]
+        self.add_findings(row, supporting_records, self.root.header.at, past, findings)
         return [row]
 
     def list_approvals(self) -> list[StoredRecord]:
         """The approvals of one version that the record of its copy names."""
-        return [record for record in self.about if record.header.kind == "observation"]
+        return [record for record in self.related if record.header.kind == "observation"]
 
     def add_findings(
         self,
@@ -103,10 +107,10 @@ class RowSource:
         """Add what has been found about the records that a row rests on."""
         if adverse := findings.find_adverse_records(records, at):
             row.found_since = tuple(dict.fromkeys(finding.format_report_entry() for finding in adverse))
-            words, shown = past.wording, adverse[:FINDINGS_SAID_MAX]
-            texts = [words("adverse.in_row", finding=finding.format_sentence(past)) for finding in shown]
+            wording, shown = past.wording, adverse[:DESCRIBED_FINDINGS_MAX]
+            texts = [wording("adverse.in_row", finding=finding.format_sentence(past)) for finding in shown]
             omitted = len(adverse) - len(shown)
-            _append_row_text(row, *texts, words("row.more_findings", count=omitted) if omitted else "")
+            _append_row_text(row, *texts, wording("row.more_findings", count=omitted) if omitted else "")
             self.proofs.setdefault(row.asset, set()).update(i for finding in adverse for i in finding.proof)
 
 
@@ -136,20 +140,20 @@ def _iter_versions_and_credentials(
             yield from (version, past.find(version.body.metering.authority))
 
 
-def _is_approval(word: StoredRecord) -> bool:
-    return word.body.claim == "approval" and word.header.outcome == "approved"
+def _is_approval(response: StoredRecord) -> bool:
+    return response.body.claim == "approval" and response.header.outcome == "approved"
 
 
 def _format_decline_reason(decline: StoredRecord, past: GovernanceHistory) -> str:
     # People write anything as a reason, names too.
-    why = decline.body.parameters.get("reason", "") if past.names else ""
-    if not why:
+    reason = decline.body.parameters.get("reason", "") if past.names else ""
+    if not reason:
         return ""
     return past.wording(
         "row.reason",
         name=past.describe_approver(decline),
         at=format_utc_timestamp(decline.header.at),
-        reason=why,
+        reason=reason,
     )
 
 
@@ -167,49 +171,54 @@ class IntentRowBuilder:
     """An intent, with its decisions, votes, answers of people and results."""
 
     def __init__(self, matter: RowSource, past: GovernanceHistory, findings: AdverseRecordFinder) -> None:
-        self.matter, self.intent, self.past, self.findings = matter, matter.root, past, findings
+        self.row_source, self.intent, self.past, self.findings = matter, matter.root, past, findings
         by_kind: dict[str, list[StoredRecord]] = {}
-        for record in sorted(matter.about, key=lambda record: (record.header.at, record.id)):
+        for record in sorted(matter.related, key=lambda record: (record.header.at, record.id)):
             by_kind.setdefault(record.header.kind, []).append(record)
         decisions = (*by_kind.get("refusal", ()), *by_kind.get("permit", ()))
         self.decisions = sorted(
             decisions, key=lambda decision: (decision.body.t, decision.header.at, decision.id)
         )
         self.votes = by_kind.get("vote", [])
-        words = filter(past.describe_approver, by_kind.get("observation", ()))
+        responses = filter(past.describe_approver, by_kind.get("observation", ()))
         # Within one second, an approval comes after a decline.
-        self.words = sorted(words, key=lambda answer: (answer.header.at, _is_approval(answer)))
+        self.responses = sorted(responses, key=lambda response: (response.header.at, _is_approval(response)))
         self._results: dict[str, list[StoredRecord]] = {}
         for record in by_kind.get("actuation", ()):
             self._results.setdefault(record.body.asset, []).append(record)
         self._claims = {(p.id, c.index): c for p in by_kind.get("permit", ()) for c in p.body.claims}
-        self._cast: dict[bytes, list[StoredRecord]] = {}
+        self._votes_by_decision: dict[bytes, list[StoredRecord]] = {}
         self._code: dict[bytes, list[ValidCodeStatements]] = {}
         self._holder = past.describe_credential_holder(self.intent.body.credential)
 
     def iter_rows(self) -> Iterator[ReportRow]:
         """For each asset, by time: its decisions, the answers of people, and its standing if it is open."""
-        answers = [word for word in self.words if _is_approval(word) or word.body.claim == DECLINED]
+        responses = [
+            response
+            for response in self.responses
+            if _is_approval(response) or response.body.claim == DECLINED
+        ]
         newest = {decision.body.ask: decision for decision in self.decisions}
-        declines = self._list_active_declines() if answers else []
+        declines = self._list_active_declines() if responses else []
         for index, group in enumerate(self.intent.body.classes):
-            under: dict[bytes, list[StoredRecord]] = {}
+            versions_by_permit: dict[bytes, list[StoredRecord]] = {}
             for version in self.list_materializations(group):
-                under.setdefault(version.body.permit, []).append(version)
+                versions_by_permit.setdefault(version.body.permit, []).append(version)
             # A node narrows a permit to what its other coalitions permit. Both records are one decision.
             rows = [
-                self._build_decision_row(index, group, decision, under.get(decision.id, []))
+                self._build_decision_row(index, group, decision, versions_by_permit.get(decision.id, []))
                 for decision in self.decisions
-                if decision is newest[decision.body.ask] or decision.id in under
+                if decision is newest[decision.body.ask] or decision.id in versions_by_permit
             ]
             if self.votes or not self.decisions:
                 rows.append(self._build_undecided_row(index, group, declines))
-            answer_rows = [
-                self._build_approver_response_row(word, rows, stands=word in declines) for word in answers
+            response_rows = [
+                self._build_approver_response_row(response, rows, is_active=response in declines)
+                for response in responses
             ]
             # The rows of its declines stand for a request that waits after them.
-            kept = (row for row in rows if row.outcome != "declined")
-            yield from sorted((*answer_rows, *kept), key=lambda row: row.at)
+            remaining_rows = (row for row in rows if row.outcome != "declined")
+            yield from sorted((*response_rows, *remaining_rows), key=lambda row: row.at)
 
     def build_base_row(self, index: int, group: PartitionGroup, decision: StoredRecord | None) -> ReportRow:
         """The row of a decision, or of the newest votes, without people, results and findings."""
@@ -234,7 +243,7 @@ class IntentRowBuilder:
         )
         if group.media_type == EXTRACT_TYPE:
             row.text = self.past.wording("row.offered")
-        elif group.media_type in PADDED:
+        elif group.media_type in PADDED_CONTENT_DESCRIPTIONS:
             row.text = self.past.wording("row.pooled", query=row.code[:16])
         self._add_votes(row, index, group, decision)
         return row
@@ -242,13 +251,19 @@ class IntentRowBuilder:
     def _build_decision_row(
         self, index: int, group: PartitionGroup, decision: StoredRecord, results: list[StoredRecord]
     ) -> ReportRow:
-        row, relied = self.build_base_row(index, group, decision), self.get_evidence_ids(decision)
+        row, evidence_ids = self.build_base_row(index, group, decision), self.get_evidence_ids(decision)
         row.columns_withheld = tuple(map(unescape_column_name, row.columns_withheld))
-        approvals = [word for word in self.words if _is_approval(word) and word.id in (relied or ())]
+        approvals = [
+            response
+            for response in self.responses
+            if _is_approval(response) and response.id in (evidence_ids or ())
+        ]
         # The clock of a person may be ahead.
-        until = max((decision.body.t, *(word.header.at for word in approvals)))
+        until = max((decision.body.t, *(response.header.at for response in approvals)))
         self._add_approvers_and_decliners(
-            row, [word for word in approvals if not self._was_approval_revoked(word, decision)], until
+            row,
+            [response for response in approvals if not self._was_approval_revoked(response, decision)],
+            until,
         )
         self._add_authors_and_reviewers(row, index, group, decision)
         versions = self.add_versions(row, results)
@@ -257,24 +272,24 @@ class IntentRowBuilder:
             not versions and row.member != self.past.member and row.outcome in ("execute", "restrict")
         )
         is_uncounted = any(content.bound_by == "nothing" and not content.rows for content in contents)
-        is_uncounted |= any(content.media_type in PADDED for content in contents)
+        is_uncounted |= any(content.media_type in PADDED_CONTENT_DESCRIPTIONS for content in contents)
         row.rows_made = None if is_elsewhere or is_uncounted else sum(c.rows for c in contents)
         if row.outcome == "restrict" and any(not content.columns for content in contents):
             row.own_word = f"{row.own_word} {self.past.wording('own.unseen')}".lstrip()
         self._add_enforcement_text(row, contents)
-        if self.past.form >= WITH_RETURNED:
+        if self.past.format_version >= RETURNED_COLUMNS_FORMAT:
             _append_row_text(row, *set_column_fields(row, self.past, decision.body.epoch, versions))
-        named = map(self.past.find, (decision.body.ask, *(relied or ())))
-        rests_on = (decision, *self._get_votes(decision), *named, *versions)
-        self._add_findings(row, group, rests_on, decision.body.t)
+        evidence = map(self.past.find, (decision.body.ask, *(evidence_ids or ())))
+        supporting_records = (decision, *self._get_votes(decision), *evidence, *versions)
+        self._add_findings(row, group, supporting_records, decision.body.t)
         return row
 
     def _add_enforcement_text(self, row: ReportRow, contents: list[Content]) -> None:
         """Add how the permit was enforced on database tables. Nothing is withheld from a table that is only checked."""
-        words, forbidden = self.past.wording, row.columns_withheld
-        absent = words("engine.absent_columns", columns=", ".join(forbidden)) if forbidden else ""
+        wording, forbidden = self.past.wording, row.columns_withheld
+        absent = wording("engine.absent_columns", columns=", ".join(forbidden)) if forbidden else ""
         for content in contents:
-            if enforcement := describe_enforcement(content, words):
+            if enforcement := describe_enforcement(content, wording):
                 is_checked = is_written_externally(content.media_type)
                 row.columns_withheld = () if is_checked else forbidden
                 if enforcement not in row.text:
@@ -287,8 +302,8 @@ class IntentRowBuilder:
         past, key, votes = self.past, decision.id if decision is not None else b"", self._get_votes(decision)
         row.code_digest = (group.source or b"").hex()
         if group.source and key not in self._code:
-            named = (past.find(i) for vote in votes for i in self.get_evidence_ids(vote) or ())
-            is_signed = any(record and getattr(record.body, "claim", "") in OUTCOMES for record in named)
+            evidence = (past.find(i) for vote in votes for i in self.get_evidence_ids(vote) or ())
+            is_signed = any(record and getattr(record.body, "claim", "") in OUTCOMES for record in evidence)
             self._code[key] = self.findings.list_counted_code_statements(votes) if is_signed else []
         for code in self._code.get(key, [])[index : index + 1]:
             signed = {
@@ -324,7 +339,9 @@ class IntentRowBuilder:
     ) -> ReportRow:
         row, is_revoked = self.build_base_row(index, group, None), self.findings.is_revoked
         self._add_approvers_and_decliners(
-            row, [word for word in self.words if _is_approval(word) and not is_revoked(word)], None
+            row,
+            [response for response in self.responses if _is_approval(response) and not is_revoked(response)],
+            None,
         )
         row.outcome = self.get_undecided_outcome(
             row, is_withdrawn=is_revoked(self.intent), is_declined=bool(declines)
@@ -336,7 +353,7 @@ class IntentRowBuilder:
             _append_row_text(row, self.past.wording("row.asked_again"))
         votes = self._get_votes(None)
         at = max((vote.body.t for vote in votes), default=self.intent.header.at)
-        self._add_findings(row, group, (*votes, *filter(_is_approval, self.words)), at)
+        self._add_findings(row, group, (*votes, *filter(_is_approval, self.responses)), at)
         return row
 
     def get_undecided_outcome(self, row: ReportRow, *, is_withdrawn: bool, is_declined: bool) -> str:
@@ -350,59 +367,63 @@ class IntentRowBuilder:
         return "expired" if self.intent.body.expires <= self.past.now else "defer"
 
     def _build_approver_response_row(
-        self, word: StoredRecord, rows: list[ReportRow], *, stands: bool
+        self, response: StoredRecord, rows: list[ReportRow], *, is_active: bool
     ) -> ReportRow:
         """The row of an approval or a decline. It has the classes and the epoch of the next row of its asset."""
         at, who, is_approval = (
-            format_utc_timestamp(word.header.at),
-            (self.past.describe_approver(word),),
-            _is_approval(word),
+            format_utc_timestamp(response.header.at),
+            (self.past.describe_approver(response),),
+            _is_approval(response),
         )
-        is_waiting = stands and rows[-1].outcome == "declined"
-        beside = rows[-1] if is_waiting else next((row for row in rows if row.at >= at), rows[-1])
+        is_waiting = is_active and rows[-1].outcome == "declined"
+        base_row = rows[-1] if is_waiting else next((row for row in rows if row.at >= at), rows[-1])
         row = msgspec.structs.replace(
-            beside,
+            base_row,
             at=at,
             outcome="approved" if is_approval else "declined",
             approved_by=who if is_approval else (),
             declined_by=() if is_approval else who,
-            answer=word.id.hex(),
+            answer=response.id.hex(),
         )
         if not is_waiting:
             row.votes = row.causes = row.columns_withheld = row.obligations = ()
             row.versions = row.taken_back = row.found_since = row.vouched_by = row.classes_left = ()
             row.partitions_withheld, row.rows_made = 0, 0
             row.decision = row.own_word = row.text = ""
-            _append_row_text(row, "" if is_approval else self.format_decline_reason(word))
-        if (void := self.past.find_key_removal_epoch(word)) is not None:
-            _append_row_text(row, self.past.wording("row.void_answer", epoch=void))
-        waited, row.found_since = row.found_since, ()
-        self.matter.add_findings(row, [word], word.header.at, self.past, self.findings)
-        row.found_since = sort_unique((*waited, *row.found_since))
+            _append_row_text(row, "" if is_approval else self.format_decline_reason(response))
+        if (removal_epoch := self.past.find_key_removal_epoch(response)) is not None:
+            _append_row_text(row, self.past.wording("row.void_answer", epoch=removal_epoch))
+        earlier_findings, row.found_since = row.found_since, ()
+        self.row_source.add_findings(row, [response], response.header.at, self.past, self.findings)
+        row.found_since = sort_unique((*earlier_findings, *row.found_since))
         return row
 
     def _list_active_declines(self) -> list[StoredRecord]:
         """The declines that were neither withdrawn, nor followed by an approval of the same person."""
         declines: dict[str, list[StoredRecord]] = {}
-        for word in self.words:
-            if _is_approval(word):
-                declines.pop(self.past.describe_approver(word), None)
-            elif word.body.claim == DECLINED and not self.findings.is_revoked(word):
-                declines.setdefault(self.past.describe_approver(word), []).append(word)
-        return [word for words in declines.values() for word in words]
+        for response in self.responses:
+            if _is_approval(response):
+                declines.pop(self.past.describe_approver(response), None)
+            elif response.body.claim == DECLINED and not self.findings.is_revoked(response):
+                declines.setdefault(self.past.describe_approver(response), []).append(response)
+        return [response for responses in declines.values() for response in responses]
 
     def _add_approvers_and_decliners(
         self, row: ReportRow, approvals: list[StoredRecord], until: int | None
     ) -> None:
         """Add who approved, and who had declined until a time, whatever they said later."""
         declines = [
-            word
-            for word in self.words
-            if word.body.claim == DECLINED and (until is None or word.header.at <= until)
+            response
+            for response in self.responses
+            if response.body.claim == DECLINED and (until is None or response.header.at <= until)
         ]
-        voids = ((word, self.past.find_key_removal_epoch(word)) for word in approvals)
-        counting = (word for word, void in voids if void is None or row.epoch is None or row.epoch < void)
-        row.approved_by = sort_unique(map(self.past.describe_approver, counting))
+        removal_epochs = ((response, self.past.find_key_removal_epoch(response)) for response in approvals)
+        valid_approvals = (
+            response
+            for response, removal_epoch in removal_epochs
+            if removal_epoch is None or row.epoch is None or row.epoch < removal_epoch
+        )
+        row.approved_by = sort_unique(map(self.past.describe_approver, valid_approvals))
         row.declined_by = sort_unique(map(self.past.describe_approver, declines))
         _append_row_text(row, *map(self.format_decline_reason, declines))
 
@@ -411,58 +432,72 @@ class IntentRowBuilder:
 
     def get_evidence_ids(self, decision: StoredRecord | None) -> set[bytes] | None:
         """The ids that the ask of a decision or of a vote names; None if no ask is held."""
-        ask = self.past.find(decision.body.ask) if decision is not None else None
-        return set(ask.body.relied) if ask is not None and isinstance(ask.body, VoteRequest) else None
+        vote_request = self.past.find(decision.body.ask) if decision is not None else None
+        return (
+            set(vote_request.body.relied)
+            if vote_request is not None and isinstance(vote_request.body, VoteRequest)
+            else None
+        )
 
     def _add_findings(
-        self, row: ReportRow, group: PartitionGroup, more: Iterable[StoredRecord | None], at: int
+        self, row: ReportRow, group: PartitionGroup, extra_records: Iterable[StoredRecord | None], at: int
     ) -> None:
         """Add the findings on the request, its credential, its ticket and its inputs, and on some more records."""
         past, intent = self.past, self.intent
         own = map(past.find, (intent.body.credential, *intent.header.subject))
         inputs = _iter_versions_and_credentials(past, map(past.find, group.collect_input_ids()))
         # An ask also names the inputs of the other assets of its intent.
-        others = (e for e in more if e and (e.header.kind != "actuation" or e.body.intent == intent.id))
-        self.matter.add_findings(row, (intent, *own, *inputs, *others), at, past, self.findings)
+        others = (
+            e for e in extra_records if e and (e.header.kind != "actuation" or e.body.intent == intent.id)
+        )
+        self.row_source.add_findings(row, (intent, *own, *inputs, *others), at, past, self.findings)
 
     def _get_votes(self, decision: StoredRecord | None) -> list[StoredRecord]:
         """The votes of a decision; without one, the newest vote of each member."""
         key = decision.id if decision is not None else b""
-        if key not in self._cast:
-            held = map(self.past.find, decision.body.votes) if decision is not None else self.votes
+        if key not in self._votes_by_decision:
+            candidates = map(self.past.find, decision.body.votes) if decision is not None else self.votes
             count = len(self.intent.body.classes)
-            whole = (v for v in held if v and isinstance(v.body, Vote) and len(v.body.judgements) == count)
-            self._cast[key] = [vote for _, vote in sorted({v.header.member: v for v in whole}.items())]
-        return self._cast[key]
+            complete_votes = (
+                v for v in candidates if v and isinstance(v.body, Vote) and len(v.body.judgements) == count
+            )
+            self._votes_by_decision[key] = [
+                vote for _, vote in sorted({v.header.member: v for v in complete_votes}.items())
+            ]
+        return self._votes_by_decision[key]
 
     def _add_votes(
         self, row: ReportRow, index: int, group: PartitionGroup, decision: StoredRecord | None
     ) -> None:
         claim = self._claims.get((decision.id, index)) if decision is not None else None
         votes = self._get_votes(decision)
-        judged: list[GroupEvaluation] = [vote.body.judgements[index] for vote in votes]
+        evaluations: list[GroupEvaluation] = [vote.body.judgements[index] for vote in votes]
         newest: Any = decision or max(votes, key=lambda vote: vote.body.t, default=None)
         epoch = newest.body.epoch if newest is not None else b""
-        state = claim.state if claim is not None else judged[0].state if judged else None
+        state = claim.state if claim is not None else evaluations[0].state if evaluations else None
         if newest is not None:
             row.at, row.epoch = format_utc_timestamp(newest.body.t), self.past.get_epoch_number(epoch)
-        row.votes = tuple(f"{v.header.member}: {j.outcome.mode}" for v, j in zip(votes, judged, strict=True))
+        row.votes = tuple(
+            f"{v.header.member}: {j.outcome.mode}" for v, j in zip(votes, evaluations, strict=True)
+        )
         row.classes = sort_unique(_collect_classes(self.past, epoch, group.asset, state, group.columns))
         row.owners = state.owners if state is not None else ()
-        causes: list[Cause | Need] = [term for judgement in judged for term in judgement.outcome.causes]
-        causes += (term for judgement in judged for term in judgement.outcome.needs)
-        row.causes = sort_unique(term.code for term in causes)
+        causes: list[Cause | Need] = [
+            reason for evaluation in evaluations for reason in evaluation.outcome.causes
+        ]
+        causes += (reason for evaluation in evaluations for reason in evaluation.outcome.needs)
+        row.causes = sort_unique(reason.code for reason in causes)
         self._add_inputs(row, group, epoch)
-        sentences = [self.past.describe_reason(epoch, term) for term in causes]
+        sentences = [self.past.describe_reason(epoch, reason) for reason in causes]
         if decision is None:
             row.own_word = self.past.wording("own.no_decision")
         else:
             row.own_word = self.past.wording("own.alone") if len(votes) == 1 else ""
             # A permit may leave out some assets of its intent.
-            left_out = get_unpermitted_outcome_kind(judgement.outcome for judgement in judged)
+            fallback_outcome = get_unpermitted_outcome_kind(evaluation.outcome for evaluation in evaluations)
             is_refusal = decision.header.kind == "refusal"
             row.outcome = str(
-                claim.mode if claim is not None else OutcomeKind.REFUSE if is_refusal else left_out
+                claim.mode if claim is not None else OutcomeKind.REFUSE if is_refusal else fallback_outcome
             )
             row.decision = decision.id.hex()
             row.vouched_by = (
@@ -508,16 +543,18 @@ class IntentRowBuilder:
         row.columns_withheld = tuple(permitted.list_withheld_columns(self.past.find))
         row.partitions_withheld = len(permitted.group.items) - count_range_indices(claim.extent.items)
         row.obligations = tuple(
-            " ".join((term.code, *(f"{name}={value}" for name, value in sorted(term.parameters.items()))))
-            for term in claim.obligations
+            " ".join((reason.code, *(f"{name}={value}" for name, value in sorted(reason.parameters.items()))))
+            for reason in claim.obligations
         )
-        return [self.past.describe_reason(b"", term) for term in claim.obligations]
+        return [self.past.describe_reason(b"", reason) for reason in claim.obligations]
 
     def list_materializations(self, group: PartitionGroup) -> list[StoredRecord]:
         # Partitions of one asset that declare other columns are in other classes.
-        of_asset = self._results.get(group.asset, ())
+        asset_results = self._results.get(group.asset, ())
         return [
-            record for record in of_asset if group.find_partition_index(record.body.partition) is not None
+            record
+            for record in asset_results
+            if group.find_partition_index(record.body.partition) is not None
         ]
 
     def add_versions(self, row: ReportRow, results: list[StoredRecord]) -> list[StoredRecord]:
@@ -531,10 +568,10 @@ class IntentRowBuilder:
 
 def _classify_copy_event(root: StoredRecord, past: GovernanceHistory) -> str:
     """The outcome of a statement about copies, or `fetched`. Forms before 6 know no shares."""
-    outcome = ABOUT_COPIES[root.body.claim, str(root.header.outcome)]
+    outcome = COPY_EVENT_OUTCOMES[root.body.claim, str(root.header.outcome)]
     if outcome != "copied":
         return outcome
-    if past.form < WITH_RETURNED:
+    if past.format_version < RETURNED_COLUMNS_FORMAT:
         return outcome
     if is_fetch_permission_only(root.body):
         return "may_fetch"
@@ -542,18 +579,18 @@ def _classify_copy_event(root: StoredRecord, past: GovernanceHistory) -> str:
 
 
 def build_copy_row(
-    matter: RowSource, past: GovernanceHistory, revocations: Iterable[StoredRecord]
+    row_source: RowSource, past: GovernanceHistory, revocations: Iterable[StoredRecord]
 ) -> ReportRow:
-    """The row of one of `ABOUT_COPIES`. Each comes with a version of the asset."""
-    root, header, words = matter.root, matter.root.header, past.wording
+    """The row of one of `COPY_EVENT_OUTCOMES`. Each comes with a version of the asset."""
+    root, header, wording = row_source.root, row_source.root.header, past.wording
     event = _classify_copy_event(root, past)
     outcome = "copied" if event == "fetched" else event
     who = past.describe_approver(root) or past.describe_signer(root)
-    version = next((record for record in matter.about if record.header.kind == "actuation"), None)
+    version = next((record for record in row_source.related if record.header.kind == "actuation"), None)
     row = ReportRow(
         at=format_utc_timestamp(header.at),
         outcome="result_approved" if outcome == "copy_approved" and root.body.shown else outcome,
-        asset=words("name.missing_asset"),
+        asset=wording("name.missing_asset"),
         member=header.member,
         recipient=str(root.body.parameters.get(MEMBER, "")),
         realm=header.realm,
@@ -570,20 +607,23 @@ def build_copy_row(
         row.classes = sort_unique(
             _collect_classes(past, epoch, version.body.asset, state, version.body.content.columns)
         )
-        if outcome == "copied" and past.form >= WITH_RETURNED:
+        if outcome == "copied" and past.format_version >= RETURNED_COLUMNS_FORMAT:
             row.classes_left = sort_unique(find_version_classes(past, epoch, version))
         row.versions = (version.id.hex(),)
-        row.rows_made = None if version.body.content.media_type in PADDED else 0
+        row.rows_made = None if version.body.content.media_type in PADDED_CONTENT_DESCRIPTIONS else 0
     if outcome == "copied":
-        row.own_word = words("own.copied", member=header.member)
+        row.own_word = wording("own.copied", member=header.member)
         if event == "fetched":
-            row.own_word = words("own.fetched", member=header.member, marker=words("own.fetched_marker"))
-        row.approved_by = sort_unique(map(past.describe_approver, matter.list_approvals()))
+            row.own_word = wording("own.fetched", member=header.member, marker=wording("own.fetched_marker"))
+        row.approved_by = sort_unique(map(past.describe_approver, row_source.list_approvals()))
     elif outcome == "deleted":
         is_own, files = root.body.parameters.get("place") == STORE, root.body.parameters.get("files")
-        action = words("row.deleted_files", count=files) if files else words("row.found_no_file")
-        row.recipient, row.own_word = "" if is_own else EVERYBODY, words("own.deleted", member=header.member)
-        row.text = words(
+        action = wording("row.deleted_files", count=files) if files else wording("row.found_no_file")
+        row.recipient, row.own_word = (
+            "" if is_own else EVERYBODY,
+            wording("own.deleted", member=header.member),
+        )
+        row.text = wording(
             "row.deletion_in_store" if is_own else "row.deletion_in_exchange",
             member=header.member,
             action=action,
@@ -599,10 +639,10 @@ def build_copy_row(
         else:
             row.approved_by, row.text = (
                 (who,),
-                words("row.approval_expires", at=format_utc_timestamp(root.body.not_after)),
+                wording("row.approval_expires", at=format_utc_timestamp(root.body.not_after)),
             )
     if version is not None and row.outcome in ("result_approved", "result_declined"):
         is_same = root.body.shown in (None, version.body.content.digest)
         if not (is_same and header.member == version.member and past.describe_approver(root)):
-            _append_row_text(row, words("row.invalid_answer"))
+            _append_row_text(row, wording("row.invalid_answer"))
     return row

@@ -34,11 +34,11 @@ from comity.protocol.exchange.bundle import SerializedBundle
 from comity.protocol.limits import BUNDLE_BYTES_MAX
 from comity.protocol.serialization.identifiers import sha256
 
-STATEMENT: Final = "statement.json"
-PROOF: Final = "statement.bundle"
-ROOTS: Final = "roots.toml"
-_NAME: Final = re.compile(r"(?:[a-z]+/)?[a-z0-9][a-z0-9_.-]*")
-_CONVERTED: Final = (
+STATEMENT_FILE: Final = "statement.json"
+PROOF_FILE: Final = "statement.bundle"
+ROOTS_FILE: Final = "roots.toml"
+_FILE_NAME_PATTERN: Final = re.compile(r"(?:[a-z]+/)?[a-z0-9][a-z0-9_.-]*")
+_CONVERSION_HINT: Final = (
     ". If a program re-saved the file or converted its line endings, verify the original instead"
 )
 T = TypeVar("T")
@@ -71,19 +71,19 @@ def create_output_folder(out: Path) -> Generator[Path, None, None]:
         raise ConfigError(
             f"{out} already exists, so nothing was written. Use --out to specify a new or empty directory."
         )
-    place = out.resolve()
-    place.parent.mkdir(parents=True, exist_ok=True)
-    draft = Path(tempfile.mkdtemp(prefix=f".{place.name}.", dir=place.parent))
+    destination = out.resolve()
+    destination.parent.mkdir(parents=True, exist_ok=True)
+    staging = Path(tempfile.mkdtemp(prefix=f".{destination.name}.", dir=destination.parent))
     try:
-        yield draft
-        if not place.exists():
-            draft.rename(place)
+        yield staging
+        if not destination.exists():
+            staging.rename(destination)
         else:
             # The folder may be mounted, or be the current one.
-            for path in sorted(draft.iterdir(), key=lambda path: path.name == STATEMENT):
-                shutil.move(path, place)
+            for path in sorted(staging.iterdir(), key=lambda path: path.name == STATEMENT_FILE):
+                shutil.move(path, destination)
     finally:
-        shutil.rmtree(draft, ignore_errors=True)
+        shutil.rmtree(staging, ignore_errors=True)
 
 
 def hash_file(path: Path) -> str:
@@ -94,7 +94,7 @@ def hash_file(path: Path) -> str:
 def sign_folder(
     folder: Path,
     statement: FolderStatement,
-    author: SigningIdentity,
+    identity: SigningIdentity,
     store: HistoryReader,
     bundler: ReportBundleBuilder,
 ) -> None:
@@ -103,12 +103,12 @@ def sign_folder(
     statement.files = {path.relative_to(folder).as_posix(): hash_file(path) for path in paths}
     data = msgspec.json.format(msgspec.json.encode(statement), indent=1) + b"\n"
     body = Observation(salt=NO_SALT, claim=statement.claim, shown=sha256(data))
-    record = author.create_record("observation", body, statement.made, outcome="observed")
+    record = identity.create_record("observation", body, statement.made, outcome="observed")
     signed: Any = decode_stored_record(record.to_bytes())
-    store.read[record.id] = signed
-    ((targets, held),) = bundler.iter_bundles([record.id])
-    (folder / STATEMENT).write_bytes(data)
-    (folder / PROOF).write_bytes(bundler.encode_bundle(targets, held))
+    store.cache[record.id] = signed
+    ((targets, records),) = bundler.iter_bundles([record.id])
+    (folder / STATEMENT_FILE).write_bytes(data)
+    (folder / PROOF_FILE).write_bytes(bundler.encode_bundle(targets, records))
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +116,7 @@ class VerifiedBundle:
     report: BundleReport
     targets: list[StoredRecord]
     epochs: list[StoredRecord]
-    held: dict[bytes, StoredRecord]
+    records: dict[bytes, StoredRecord]
 
 
 def read_verified_bundle(folder: Path, name: str, roots: Roots) -> VerifiedBundle:
@@ -129,10 +129,12 @@ def read_verified_bundle(folder: Path, name: str, roots: Roots) -> VerifiedBundl
     except VerificationError as exc:
         exc.args = (f"{name}: {exc}",)
         raise
-    form = msgspec.msgpack.decode(data, type=SerializedBundle)
-    held = {record.id: record for record in map(decode_stored_record, form.records) if record is not None}
-    epochs = [epoch for epoch in map(decode_stored_record, form.epochs) if epoch is not None]
-    return VerifiedBundle(report, [held[i] for i in form.targets], epochs, held)
+    bundle = msgspec.msgpack.decode(data, type=SerializedBundle)
+    records = {
+        record.id: record for record in map(decode_stored_record, bundle.records) if record is not None
+    }
+    epochs = [epoch for epoch in map(decode_stored_record, bundle.epochs) if epoch is not None]
+    return VerifiedBundle(report, [records[i] for i in bundle.targets], epochs, records)
 
 
 def verify_folder_statement(folder: Path, roots: Roots) -> tuple[FolderStatement, list[str]]:
@@ -142,33 +144,36 @@ def verify_folder_statement(folder: Path, roots: Roots) -> tuple[FolderStatement
         ConfigError: the folder has no statement.
         DecodeError, VerificationError: something in the folder is not as it was signed.
     """
-    if not (folder / STATEMENT).is_file():
+    if not (folder / STATEMENT_FILE).is_file():
         raise ConfigError(
-            f"{folder} does not contain {STATEMENT}. Specify a directory created by `comity audit` or `comity usage`."
+            f"{folder} does not contain {STATEMENT_FILE}."
+            " Specify a directory created by `comity audit` or `comity usage`."
         )
-    proof = read_verified_bundle(folder, PROOF, roots)
-    signed, data = proof.targets[0], read_file(folder / STATEMENT, BUNDLE_BYTES_MAX)[0]
+    proof = read_verified_bundle(folder, PROOF_FILE, roots)
+    signed, data = proof.targets[0], read_file(folder / STATEMENT_FILE, BUNDLE_BYTES_MAX)[0]
     if not isinstance(signed.body, Observation) or signed.body.shown != sha256(data):
-        raise build_folder_error(f"{STATEMENT} is not the statement that was signed{_CONVERTED}")
-    statement = decode_report_json(data, FolderStatement, STATEMENT)
-    certificate = getattr(proof.held.get(signed.authority or b""), "body", None)
+        raise build_folder_error(f"{STATEMENT_FILE} is not the statement that was signed{_CONVERSION_HINT}")
+    statement = decode_report_json(data, FolderStatement, STATEMENT_FILE)
+    certificate = getattr(proof.records.get(signed.authority or b""), "body", None)
     signed_as = (signed.header.member, signed.header.at, signed.body.claim)
     if signed_as != (statement.member, statement.made, statement.claim) or not isinstance(
         certificate, NodeCertificate
     ):
-        raise build_folder_error(f"{STATEMENT} was not signed by a node that belongs to {statement.member}")
+        raise build_folder_error(
+            f"{STATEMENT_FILE} was not signed by a node that belongs to {statement.member}"
+        )
     for name, digest in statement.files.items():
-        if not _NAME.fullmatch(name) or not (folder / name).is_file():
+        if not _FILE_NAME_PATTERN.fullmatch(name) or not (folder / name).is_file():
             raise build_folder_error(f"the file {name} is missing")
         if hash_file(folder / name) != digest:
-            raise build_folder_error(f"the file {name} was changed after it was signed{_CONVERTED}")
-    there = (path.relative_to(folder).as_posix() for path in folder.rglob("*") if not path.is_dir())
-    return statement, sorted(set(there) - {STATEMENT, PROOF, *statement.files})
+            raise build_folder_error(f"the file {name} was changed after it was signed{_CONVERSION_HINT}")
+    present_files = (path.relative_to(folder).as_posix() for path in folder.rglob("*") if not path.is_dir())
+    return statement, sorted(set(present_files) - {STATEMENT_FILE, PROOF_FILE, *statement.files})
 
 
-def decode_report_json(data: bytes, form: type[T], name: str) -> T:
+def decode_report_json(data: bytes, schema: type[T], name: str) -> T:
     try:
-        return msgspec.json.decode(data, type=form)
+        return msgspec.json.decode(data, type=schema)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as exc:
         raise DecodeError(
             f"{name} could not be parsed, possibly because it was written by a newer version of Comity: {exc}"

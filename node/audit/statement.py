@@ -8,19 +8,24 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from comity.node.audit.log_files import OBSERVATIONS, LogManifest
+from comity.node.audit.log_files import OBSERVATIONS_FILE, LogManifest
 from comity.node.audit.row_filter import ReportQuery
-from comity.node.audit.signed_folder import STATEMENT, FolderStatement, build_folder_error, decode_report_json
+from comity.node.audit.signed_folder import (
+    STATEMENT_FILE,
+    FolderStatement,
+    build_folder_error,
+    decode_report_json,
+)
 from comity.node.audit.store_gaps import StoreCoverage
-from comity.node.audit.wording import NEWEST_FORM, Wording, load_wording
+from comity.node.audit.wording import NEWEST_FORMAT, Wording, load_wording
 from comity.node.store.history import HeaderSummary
 
-FORM: Final = NEWEST_FORM
+CURRENT_FORMAT: Final = NEWEST_FORMAT
 """The form that this release writes. Its wording is frozen: another sentence needs another form."""
-FIRST_FROZEN: Final = 5
-PAGE: Final = "report.html"
-CSV: Final = "decisions.csv"
-LINES: Final = "decisions.jsonl"
+FIRST_FROZEN_FORMAT: Final = 5
+HTML_FILE: Final = "report.html"
+CSV_FILE: Final = "decisions.csv"
+JSONL_FILE: Final = "decisions.jsonl"
 
 
 class ReportStatement(FolderStatement, kw_only=True):
@@ -45,7 +50,7 @@ class ReportStatement(FolderStatement, kw_only=True):
     @property
     def has_frozen_wording(self) -> bool:
         """Whether a verifier can derive all sentences. Earlier releases changed theirs within one form."""
-        return self.v >= FIRST_FROZEN
+        return self.v >= FIRST_FROZEN_FORMAT
 
     @property
     def must_include_all_rows(self) -> bool:
@@ -62,15 +67,21 @@ class ReportStatement(FolderStatement, kw_only=True):
         return self.has_frozen_wording and self.must_include_all_rows
 
     def list_required_files(self) -> set[str]:
-        observations = [OBSERVATIONS] if self.has_frozen_wording and self.must_include_all_rows else []
-        return {PAGE, CSV, LINES, *observations, *(self.log.list_required_files() if self.log else ())}
+        observations = [OBSERVATIONS_FILE] if self.has_frozen_wording and self.must_include_all_rows else []
+        return {
+            HTML_FILE,
+            CSV_FILE,
+            JSONL_FILE,
+            *observations,
+            *(self.log.list_required_files() if self.log else ()),
+        }
 
 
 def read_report_statement(folder: Path) -> ReportStatement:
-    """The statement of a report, after `verified_statement`."""
-    audit = decode_report_json((folder / STATEMENT).read_bytes(), ReportStatement, STATEMENT)
+    """The statement of a report, after `verify_folder_statement`."""
+    audit = decode_report_json((folder / STATEMENT_FILE).read_bytes(), ReportStatement, STATEMENT_FILE)
     if (audit.log is None) != (audit.v in (1, 2)):
-        raise build_folder_error(f"{STATEMENT} does not have the fields that format {audit.v} requires")
+        raise build_folder_error(f"{STATEMENT_FILE} does not have the fields that format {audit.v} requires")
     if unlisted := audit.list_required_files() - audit.files.keys():
-        raise build_folder_error(f"{STATEMENT} does not list the required file {min(unlisted)}")
+        raise build_folder_error(f"{STATEMENT_FILE} does not list the required file {min(unlisted)}")
     return audit

@@ -7,14 +7,14 @@ from typing import Final
 
 import msgspec
 
-from comity.node.audit.wording import NEWEST_FORM, load_wording
+from comity.node.audit.wording import NEWEST_FORMAT, load_wording
 from comity.node.client.audit_client import MissingIntent, VoteComparisonResponse
 from comity.node.store.history import HistoryReader, StoredRecord
-from comity.protocol.limits import ASK_PAST_S
+from comity.protocol.limits import VOTE_REQUEST_PAST_S
 from comity.protocol.serialization.name_escaping import unescape_asset_names
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
-NAMED_MAX: Final = 1_000
+LISTED_FINDINGS_MAX: Final = 1_000
 """Findings that are named. Further ones are counted."""
 PAGES_MAX: Final = 100_000
 """Answers of one member: a hundred million votes."""
@@ -48,7 +48,7 @@ class StoreCoverage(msgspec.Struct, kw_only=True):
 
     def add_finding(self, finding: str) -> None:
         self.missing_count += 1
-        if len(self.missing) < NAMED_MAX:
+        if len(self.missing) < LISTED_FINDINGS_MAX:
             self.missing.append(finding)
 
     def get_restore_notes(self) -> list[str]:
@@ -75,7 +75,9 @@ def check_own_record_gaps(
     for count, before, after in store.iter_log_gaps(numbers):
         begin, end = (record.header.at if record is not None else 0 for record in (before, after))
         # A vote states the time of its ask, so times and numbers are not quite in the same order.
-        if (after is None or end >= since - ASK_PAST_S) and not (pruned and begin < pruned + ASK_PAST_S):
+        if (after is None or end >= since - VOTE_REQUEST_PAST_S) and not (
+            pruned and begin < pruned + VOTE_REQUEST_PAST_S
+        ):
             coverage.add_finding(
                 f"The store is missing {count} of the records that this node signed"
                 f" between {_describe_record(store, before)} and {_describe_record(store, after)}."
@@ -89,28 +91,28 @@ def _describe_record(store: HistoryReader, record: StoredRecord | None) -> str:
     about = ""
     if intent is not None and intent.header.kind == "intent":
         about = f" (intent {intent.id.hex()[:16]}, {unescape_asset_names(intent.body.classes[0].asset)})"
-    kind = load_wording(NEWEST_FORM).format_name("kind", record.header.kind)
+    kind = load_wording(NEWEST_FORMAT).format_name("kind", record.header.kind)
     return f"the {kind} dated {format_utc_timestamp(record.header.at)}{about}"
 
 
 def check_partner_votes(
-    coverage: StoreCoverage, members: Collection[str], ask: VotePageFetcher, since: int, before: int
+    coverage: StoreCoverage, members: Collection[str], fetch_page: VotePageFetcher, since: int, before: int
 ) -> None:
     """Add the intents on which other members voted in a period, and that the store lacks."""
     missing: dict[str, tuple[MissingIntent, list[str]]] = {}
     for member in members:
-        place, counted = "", 0
+        cursor, vote_count = "", 0
         for _ in range(PAGES_MAX):
-            page = ask(member, since, before, place)
-            place, counted = page["next"], counted + page["votes"]
+            page = fetch_page(member, since, before, cursor)
+            cursor, vote_count = page["next"], vote_count + page["votes"]
             for intent in page["missing"]:
                 missing.setdefault(intent["intent"], (intent, []))[1].append(member)
             if page["problem"]:
                 coverage.unasked[member] = page["problem"]
-            if not place:
+            if not cursor:
                 break
-        if counted or member not in coverage.unasked:
-            coverage.votes[member] = counted
+        if vote_count or member not in coverage.unasked:
+            coverage.votes[member] = vote_count
     for intent, voters in sorted(missing.values(), key=lambda pair: pair[0]["at"]):
         coverage.add_finding(
             f"The store is missing intent {intent['intent']} (dated {format_utc_timestamp(intent['at'])}), in which"

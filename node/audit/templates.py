@@ -7,7 +7,7 @@ from functools import cache
 import msgspec
 
 from comity.node.audit.legacy.formats import LAST_LEGACY_FORMAT, read_legacy_templates
-from comity.node.audit.wording import NEWEST_FORM, read_frozen_toml
+from comity.node.audit.wording import NEWEST_FORMAT, read_frozen_toml
 
 
 class Requirement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -43,8 +43,10 @@ class ReportTemplate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 @cache
-def load_templates(form: int = NEWEST_FORM) -> dict[str, ReportTemplate]:
+def load_templates(format_version: int = NEWEST_FORMAT) -> dict[str, ReportTemplate]:
     """The templates in the words of one form of reports."""
-    if form <= LAST_LEGACY_FORMAT:
-        return msgspec.convert(read_legacy_templates(form, read_frozen_toml), dict[str, ReportTemplate])
-    return msgspec.convert(read_frozen_toml(f"templates_{form}.toml"), dict[str, ReportTemplate])
+    if format_version <= LAST_LEGACY_FORMAT:
+        return msgspec.convert(
+            read_legacy_templates(format_version, read_frozen_toml), dict[str, ReportTemplate]
+        )
+    return msgspec.convert(read_frozen_toml(f"templates_{format_version}.toml"), dict[str, ReportTemplate])

@@ -18,18 +18,18 @@ from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.audit.wording import Wording
 from comity.node.derived_state.audit_mode_records import AuditModeScope, parse_audit_mode_records
 from comity.node.store.history import StoredRecord
-from comity.protocol.bodies.control_changes import CONTROLS, get_int_parameter
+from comity.protocol.bodies.control_changes import CONTROL_CLAIMS_BY_SUBJECT, get_int_parameter
 from comity.protocol.bodies.governance import Credential, Epoch
-from comity.protocol.decision_inputs.governance_index import TAKING_BACK
+from comity.protocol.decision_inputs.governance_index import REVOKING_KINDS
 from comity.protocol.serialization.kinds import list_kinds_with_trait
 from comity.protocol.serialization.name_escaping import unescape_asset_names
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 HeadlineQuestion: TypeAlias = Literal["enforced", "whole", "witnessed"]
 """The parts of the headline."""
-NAMED_MAX: Final = 20
+LISTED_ITEMS_MAX: Final = 20
 """Patterns in one sentence, and spans of audit mode among the exceptions. A reader skips a longer list."""
-_LOGGED: Final = frozenset(list_kinds_with_trait("logged"))
+_LOGGED_KINDS: Final = frozenset(list_kinds_with_trait("logged"))
 
 
 class TimelineEvent(msgspec.Struct, frozen=True):
@@ -70,8 +70,10 @@ class ArrivalWindow(msgspec.Struct, frozen=True):
 
 
 def belongs_in_timeline(kind: str, subject: Sequence[bytes]) -> bool:
-    """Whether `timeline_of` needs a record, by its header."""
-    return kind in _LOGGED or (kind == "observation" and any(digest in CONTROLS for digest in subject))
+    """Whether `build_timeline` needs a record, by its header."""
+    return kind in _LOGGED_KINDS or (
+        kind == "observation" and any(digest in CONTROL_CLAIMS_BY_SUBJECT for digest in subject)
+    )
 
 
 def build_timeline(
@@ -84,55 +86,60 @@ def build_timeline(
     """The timeline of a period.
 
     Args:
-        records: those of `is_of_timeline`, of all time, in the order of the log.
+        records: those of `belongs_in_timeline`, of all time, in the order of the log.
         past: it also finds the records that these revoke or suspend, and the authority over all of them.
         arrivals: by the id of a record, in hex.
     """
-    controls, words = [record for record in records if is_control_record(record, past)], past.wording
-    events = [*_iter_log_events(controls, words), *_iter_revocation_events(records, past, since, before)]
+    controls, wording = [record for record in records if is_control_record(record, past)], past.wording
+    events = [*_iter_log_events(controls, wording), *_iter_revocation_events(records, past, since, before)]
     changes = list(_iter_audit_mode_changes(controls))
     for (_, earlier), (record, mode) in zip([(None, AuditModeScope()), *changes], changes, strict=False):
         change = (
             "ends" if mode == AuditModeScope() else "begins" if earlier == AuditModeScope() else "changes"
         )
-        assets = _describe_audit_mode_assets(earlier if change == "ends" else mode, words)
+        assets = _describe_audit_mode_assets(earlier if change == "ends" else mode, wording)
         events.append(
             _build_event(
-                record, f"audit_mode_{change}", words(f"timeline.audit_mode_{change}", assets=assets)
+                record, f"audit_mode_{change}", wording(f"timeline.audit_mode_{change}", assets=assets)
             )
         )
-    places = {record.id.hex(): place for place, record in enumerate(records)}
-    observed, lacking = (
+    positions = {record.id.hex(): position for position, record in enumerate(records)}
+    audit_mode_doubts, completeness_doubts = (
         list(dict.fromkeys(doubt for first, last, doubt in spans if first < before and since <= last))
         for spans in (
-            _iter_audit_mode_intervals(controls, changes, before, words),
-            _iter_incomplete_intervals(controls, words),
+            _iter_audit_mode_intervals(controls, changes, before, wording),
+            _iter_incomplete_intervals(controls, wording),
         )
     )
-    if (more := len(observed) - NAMED_MAX) > 0:
-        observed[NAMED_MAX:] = [HeadlineCaveat(words("doubt.audit_mode_more", count=more), ("enforced",))]
+    if (more := len(audit_mode_doubts) - LISTED_ITEMS_MAX) > 0:
+        audit_mode_doubts[LISTED_ITEMS_MAX:] = [
+            HeadlineCaveat(wording("doubt.audit_mode_more", count=more), ("enforced",))
+        ]
     # The first log begins before it takes the epochs that are older than itself.
-    begun = min((control.header.at for control in controls), default=0)
-    places |= {r.id.hex(): -1 for r in records if r.id in past.epochs and r.header.at < begun}
-    shown = [event for event in events if since <= event.at < before]
+    first_control_at = min((control.header.at for control in controls), default=0)
+    positions |= {r.id.hex(): -1 for r in records if r.id in past.epochs and r.header.at < first_control_at}
+    period_events = [event for event in events if since <= event.at < before]
     for event in _iter_rule_change_events(records, past):
         arrival = arrivals.get(event.record, ArrivalWindow())
         # Rules that were drafted before the period may have come into force in it.
         may_arrive = max(event.at, arrival.lacked) < before and since <= (arrival.held or before)
         if may_arrive or since <= event.at < before:
-            text = f"{event.text} {_describe_arrival_window(arrival, event.at, words)}"
-            shown.append(msgspec.structs.replace(event, text=text))
-    return Timeline(sorted(shown, key=lambda event: places[event.record]), observed + lacking)
+            text = f"{event.text} {_describe_arrival_window(arrival, event.at, wording)}"
+            period_events.append(msgspec.structs.replace(event, text=text))
+    return Timeline(
+        sorted(period_events, key=lambda event: positions[event.record]),
+        audit_mode_doubts + completeness_doubts,
+    )
 
 
-def _describe_arrival_window(arrival: ArrivalWindow, signed: int, words: Wording) -> str:
+def _describe_arrival_window(arrival: ArrivalWindow, signed_at: int, wording: Wording) -> str:
     """Say when rules reached the node. They were not in force there before."""
-    lacked, held = format_utc_timestamp(arrival.lacked), format_utc_timestamp(arrival.held)
+    absent_at, present_at = format_utc_timestamp(arrival.lacked), format_utc_timestamp(arrival.held)
     if not arrival.held:
-        return words("timeline.arrival_unknown")
-    is_bounded = signed < arrival.lacked <= arrival.held
-    return words(
-        "timeline.arrived_between" if is_bounded else "timeline.arrived_by", lacked=lacked, held=held
+        return wording("timeline.arrival_unknown")
+    is_bounded = signed_at < arrival.lacked <= arrival.held
+    return wording(
+        "timeline.arrived_between" if is_bounded else "timeline.arrived_by", lacked=absent_at, held=present_at
     )
 
 
@@ -146,42 +153,46 @@ def is_control_record(record: StoredRecord, past: GovernanceHistory) -> bool:
         return False
     authority = past.find(record.authority)
     is_of_node = authority is None or not isinstance(authority.body, Credential)
-    return is_of_node and [CONTROLS.get(digest) for digest in record.header.subject] == [record.body.claim]
+    return is_of_node and [CONTROL_CLAIMS_BY_SUBJECT.get(digest) for digest in record.header.subject] == [
+        record.body.claim
+    ]
 
 
-def _iter_log_events(controls: Sequence[StoredRecord], words: Wording) -> Iterator[TimelineEvent]:
+def _iter_log_events(controls: Sequence[StoredRecord], wording: Wording) -> Iterator[TimelineEvent]:
     for control in controls:
         claim, values = control.body.claim, control.body.parameters
         if claim == "log_begins":
-            by_cause = words.sections["log_begins"]
+            by_cause = wording.sections["log_begins"]
             yield _build_event(control, claim, by_cause.get(values.get("cause"), by_cause["start"]))
         if get_int_parameter(values, "restored"):
-            yield _build_event(control, "restore", _describe_restore(control, words))
+            yield _build_event(control, "restore", _describe_restore(control, wording))
         if claim == "records_lost":
-            yield _build_event(control, claim, _describe_record_loss(control, words))
+            yield _build_event(control, claim, _describe_record_loss(control, wording))
         if claim == "pruned":
             count, limit = (
                 get_int_parameter(values, "records"),
                 format_utc_timestamp(get_int_parameter(values, "before")),
             )
-            yield _build_event(control, claim, words("timeline.pruned", before=limit, count=count))
+            yield _build_event(control, claim, wording("timeline.pruned", before=limit, count=count))
 
 
-def _describe_restore(record: StoredRecord, words: Wording) -> str:
+def _describe_restore(record: StoredRecord, wording: Wording) -> str:
     backup, at = (
         format_utc_timestamp(get_int_parameter(record.body.parameters, name))
         for name in ("backup", "restored")
     )
-    return words("timeline.restore", at=at, backup=backup)
+    return wording("timeline.restore", at=at, backup=backup)
 
 
-def _describe_record_loss(record: StoredRecord, words: Wording) -> str:
-    signed, held = (get_int_parameter(record.body.parameters, name) for name in ("signed", "held"))
-    return words("timeline.records_lost", held=held, signed=signed)
+def _describe_record_loss(record: StoredRecord, wording: Wording) -> str:
+    signed_count, stored_count = (
+        get_int_parameter(record.body.parameters, name) for name in ("signed", "held")
+    )
+    return wording("timeline.records_lost", held=stored_count, signed=signed_count)
 
 
 def _iter_incomplete_intervals(
-    controls: Sequence[StoredRecord], words: Wording
+    controls: Sequence[StoredRecord], wording: Wording
 ) -> Iterator[tuple[int, int, HeadlineCaveat]]:
     """The times about which the log may not say everything: the first second, the last second, and why."""
     pruned = 0
@@ -195,29 +206,31 @@ def _iter_incomplete_intervals(
             yield (
                 0,
                 at,
-                HeadlineCaveat(words("doubt.audit_mode_earlier", at=format_utc_timestamp(at)), ("enforced",)),
+                HeadlineCaveat(
+                    wording("doubt.audit_mode_earlier", at=format_utc_timestamp(at)), ("enforced",)
+                ),
             )
         if claim == "records_lost":
             yield (
                 *ends.get(values.get("log"), (0, max(at, last))),
-                HeadlineCaveat(_describe_record_loss(control, words)),
+                HeadlineCaveat(_describe_record_loss(control, wording)),
             )
         if claim == "log_begins":
             backup, restored = get_int_parameter(values, "backup"), get_int_parameter(values, "restored")
             ends[log] = (min(backup or last, at), max(at, last))
             log, when = values.get("log"), format_utc_timestamp(at)
             if restored:
-                doubt = HeadlineCaveat(_describe_restore(control, words))
+                doubt = HeadlineCaveat(_describe_restore(control, wording))
                 yield min(backup, restored, at), max(backup, restored, at), doubt
             if values.get("cause") == "lost":
-                yield 0, at, HeadlineCaveat(words("doubt.store_lost", at=when))
+                yield 0, at, HeadlineCaveat(wording("doubt.store_lost", at=when))
             if values.get("cause") == "upgrade":
-                yield 0, at, HeadlineCaveat(words("doubt.upgrade", at=when))
+                yield 0, at, HeadlineCaveat(wording("doubt.upgrade", at=when))
         last = max(last, at)
     yield (
         0,
         pruned - 1,
-        HeadlineCaveat(words("doubt.pruned", before=format_utc_timestamp(pruned)), ("whole",)),
+        HeadlineCaveat(wording("doubt.pruned", before=format_utc_timestamp(pruned)), ("whole",)),
     )
 
 
@@ -240,7 +253,7 @@ def _iter_audit_mode_intervals(
     controls: Sequence[StoredRecord],
     changes: Sequence[tuple[StoredRecord, AuditModeScope]],
     before: int,
-    words: Wording,
+    wording: Wording,
 ) -> Iterator[tuple[int, int, HeadlineCaveat]]:
     """The times in audit mode. If the clock went backwards, each takes the earliest beginning and the latest end."""
     times = [
@@ -252,27 +265,31 @@ def _iter_audit_mode_intervals(
     for (record, mode), (end, _) in zip(changes, [*changes[1:], (None, None)], strict=False):
         if mode != AuditModeScope():
             first, last = earliest[record.id], latest[end.id] if end is not None else before
-            text = words(
+            text = wording(
                 "doubt.audit_mode" if end is not None else "doubt.audit_mode_open",
                 first=format_utc_timestamp(first),
                 last=format_utc_timestamp(last) if end is not None else "",
-                assets=_describe_audit_mode_assets(mode, words),
+                assets=_describe_audit_mode_assets(mode, wording),
             )
             yield first, last, HeadlineCaveat(text, ("enforced",))
 
 
-def _describe_audit_mode_assets(mode: AuditModeScope, words: Wording) -> str:
-    named, follows_exception = "", False
-    for pattern in map(unescape_asset_names, mode.patterns[:NAMED_MAX]):
+def _describe_audit_mode_assets(mode: AuditModeScope, wording: Wording) -> str:
+    pattern_text, follows_exception = "", False
+    for pattern in map(unescape_asset_names, mode.patterns[:LISTED_ITEMS_MAX]):
         is_exception = pattern.startswith("!")
-        if named:
-            named += words("patterns.also") if follows_exception and not is_exception else ", "
-        named += words("patterns.exception", pattern=pattern[1:]) if is_exception else pattern
+        if pattern_text:
+            pattern_text += wording("patterns.also") if follows_exception and not is_exception else ", "
+        pattern_text += wording("patterns.exception", pattern=pattern[1:]) if is_exception else pattern
         follows_exception = is_exception
-    if (more := len(mode.patterns) - NAMED_MAX) > 0:
-        named += words("patterns.more", count=more)
-    others = words("patterns.others", count=mode.others) if mode.others else ""
-    return words("patterns.both", named=named, others=others) if named and others else named or others
+    if (more := len(mode.patterns) - LISTED_ITEMS_MAX) > 0:
+        pattern_text += wording("patterns.more", count=more)
+    others = wording("patterns.others", count=mode.others) if mode.others else ""
+    return (
+        wording("patterns.both", named=pattern_text, others=others)
+        if pattern_text and others
+        else pattern_text or others
+    )
 
 
 def _iter_rule_change_events(
@@ -296,32 +313,32 @@ def _iter_rule_change_events(
 
 
 def _describe_epoch_changes(
-    epoch: Epoch, previous: Epoch | None, words: Wording
+    epoch: Epoch, previous: Epoch | None, wording: Wording
 ) -> Iterator[tuple[str, str]]:
     """Yield each change that an epoch makes, as the event's `what` and a phrase."""
     keys = {member.id: member.keys for member in (previous.members if previous else ())}
     members = {member.id for member in epoch.members}
     added, removed = (", ".join(sorted(ids)) for ids in (members - keys.keys(), keys.keys() - members))
     if added and removed:
-        yield "members", words("timeline.adds_and_removes", added=added, removed=removed)
+        yield "members", wording("timeline.adds_and_removes", added=added, removed=removed)
     elif added or removed:
-        yield "members", words("timeline.adds" if added else "timeline.removes", members=added or removed)
+        yield "members", wording("timeline.adds" if added else "timeline.removes", members=added or removed)
     if rekeyed := [member.id for member in epoch.members if keys.get(member.id, member.keys) != member.keys]:
-        yield "members", words("timeline.changes_keys", members=", ".join(rekeyed))
+        yield "members", wording("timeline.changes_keys", members=", ".join(rekeyed))
     if previous is not None and previous.list_taxonomy_and_policies() != epoch.list_taxonomy_and_policies():
-        yield "rules", words("timeline.changes_rules")
+        yield "rules", wording("timeline.changes_rules")
 
 
 def _iter_revocation_events(
     records: Sequence[StoredRecord], past: GovernanceHistory, since: int, before: int
 ) -> Iterator[TimelineEvent]:
-    against: defaultdict[bytes, list[StoredRecord]] = defaultdict(list)
+    adverse_by_subject: defaultdict[bytes, list[StoredRecord]] = defaultdict(list)
     for record in records:
-        if record.header.kind in TAKING_BACK and since <= record.header.at < before:
+        if record.header.kind in REVOKING_KINDS and since <= record.header.at < before:
             for subject in record.header.subject:
-                against[subject].append(record)
-    findings = AdverseRecordFinder(past, lambda subject: against.get(subject, ()))
-    for subject, adverse in against.items():
+                adverse_by_subject[subject].append(record)
+    findings = AdverseRecordFinder(past, lambda subject: adverse_by_subject.get(subject, ()))
+    for subject, adverse in adverse_by_subject.items():
         target = past.find(subject)
         if target is None:
             # Nobody can tell whether it counts. Without this event, deleting the target would hide the record.

@@ -9,18 +9,23 @@ from typing import Final
 
 import msgspec
 
-from comity.node.audit.csv_escaping import MARK, format_csv_line
+from comity.node.audit.csv_escaping import UTF8_BOM, format_csv_line
 from comity.node.audit.past_governance import GovernanceHistory
-from comity.node.audit.row_sources import READ_MAX, parse_record_id
-from comity.node.audit.signed_folder import ROOTS, FolderStatement, build_folder_error, decode_report_json
-from comity.node.messages.pooled import PADDED
+from comity.node.audit.row_sources import CACHED_RECORDS_MAX, parse_record_id
+from comity.node.audit.signed_folder import (
+    ROOTS_FILE,
+    FolderStatement,
+    build_folder_error,
+    decode_report_json,
+)
+from comity.node.messages.pooled import PADDED_CONTENT_DESCRIPTIONS
 from comity.node.store.history import HistoryReader, StoredRecord
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.pooling.records import is_pooled_query_pattern
 from comity.protocol.serialization.name_escaping import unescape_asset_names
 
-LINES: Final = "usage.jsonl"
-CSV: Final = "usage.csv"
+USAGE_JSONL_FILE: Final = "usage.jsonl"
+USAGE_CSV_FILE: Final = "usage.csv"
 
 
 class UsageStatement(FolderStatement, kw_only=True):
@@ -50,14 +55,16 @@ class UsageLine(msgspec.Struct, kw_only=True):
     def get_key(self) -> tuple[str, str, str]:
         return self.member, self.credential, self.asset
 
-    def add_version(self, made: StoredRecord) -> None:
+    def add_version(self, version: StoredRecord) -> None:
         self.materializations += 1
-        if made.body.content.media_type in PADDED and is_pooled_query_pattern(made.body.asset):
+        if version.body.content.media_type in PADDED_CONTENT_DESCRIPTIONS and is_pooled_query_pattern(
+            version.body.asset
+        ):
             self.rows = self.size = None
         else:
-            self.rows = (self.rows or 0) + made.body.metering.rows
-            self.size = (self.size or 0) + made.body.metering.bytes
-        self.records.append((made.id.hex(), made.body.intent.hex()))
+            self.rows = (self.rows or 0) + version.body.metering.rows
+            self.size = (self.size or 0) + version.body.metering.bytes
+        self.records.append((version.id.hex(), version.body.intent.hex()))
 
     def to_summary_dict(self) -> dict[str, str | int | None]:
         return {name: getattr(self, name) for name in self.__struct_fields__[:-1]}
@@ -94,12 +101,12 @@ def compute_usage_lines(
 
 def _encode_usage_csv(lines: list[UsageLine]) -> bytes:
     rows = (UsageLine.__struct_fields__[:-1], *(line.to_summary_dict().values() for line in lines))
-    return (MARK + "".join(map(format_csv_line, rows))).encode()
+    return (UTF8_BOM + "".join(map(format_csv_line, rows))).encode()
 
 
 def write_usage_lines(folder: Path, lines: list[UsageLine]) -> None:
-    (folder / CSV).write_bytes(_encode_usage_csv(lines))
-    (folder / LINES).write_bytes(msgspec.json.Encoder().encode_lines(lines))
+    (folder / USAGE_CSV_FILE).write_bytes(_encode_usage_csv(lines))
+    (folder / USAGE_JSONL_FILE).write_bytes(msgspec.json.Encoder().encode_lines(lines))
 
 
 def read_usage_lines(folder: Path, statement: FolderStatement) -> list[UsageLine]:
@@ -108,26 +115,30 @@ def read_usage_lines(folder: Path, statement: FolderStatement) -> list[UsageLine
     Raises:
         DecodeError, VerificationError: the files contradict themselves.
     """
-    if not {LINES, CSV} <= statement.files.keys():
+    if not {USAGE_JSONL_FILE, USAGE_CSV_FILE} <= statement.files.keys():
         raise build_folder_error(
-            f"the list of files in a usage statement must include both {LINES} and {CSV}"
+            f"the list of files in a usage statement must include both {USAGE_JSONL_FILE} and {USAGE_CSV_FILE}"
         )
-    if others := statement.files.keys() - {LINES, CSV, ROOTS}:
+    if others := statement.files.keys() - {USAGE_JSONL_FILE, USAGE_CSV_FILE, ROOTS_FILE}:
         raise build_folder_error(f"the usage statement lists an unexpected file: {min(others)}")
-    with (folder / LINES).open("rb") as file:
+    with (folder / USAGE_JSONL_FILE).open("rb") as file:
         lines = [
-            decode_report_json(data, UsageLine, f"line {number} of {LINES}")
+            decode_report_json(data, UsageLine, f"line {number} of {USAGE_JSONL_FILE}")
             for number, data in enumerate(file, 1)
         ]
-    named = [version for line in lines for version, _ in line.records]
-    if len(set(named)) < len(named) or any(line.materializations != len(line.records) for line in lines):
+    listed_versions = [version for line in lines for version, _ in line.records]
+    if len(set(listed_versions)) < len(listed_versions) or any(
+        line.materializations != len(line.records) for line in lines
+    ):
         raise build_folder_error(
-            f"{LINES} lists a version twice, or its counts do not match the versions it lists"
+            f"{USAGE_JSONL_FILE} lists a version twice, or its counts do not match the versions it lists"
         )
     if len({line.get_key() for line in lines}) < len(lines) or (
-        folder / CSV
+        folder / USAGE_CSV_FILE
     ).read_bytes() != _encode_usage_csv(lines):
-        raise build_folder_error(f"{CSV} does not match {LINES}, or a line appears twice")
+        raise build_folder_error(
+            f"{USAGE_CSV_FILE} does not match {USAGE_JSONL_FILE}, or a line appears twice"
+        )
     return lines
 
 
@@ -136,19 +147,27 @@ def find_usage_disputes(
 ) -> tuple[list[Dispute], int]:
     """The lines that a store contradicts, and the number of versions of which it holds only the request."""
     own = {line.get_key(): line for line in compute_usage_lines(store, past, usage.since, usage.before)}
-    stated, disputed, requested = {line.get_key(): line for line in lines}, list[Dispute](), 0
-    for key in sorted(own.keys() | stated.keys()):
-        here, line = own.get(key), stated.get(key)
-        held = dict(here.records) if here is not None else {}
-        named = dict(line.records) if line is not None else {}
-        reasons = dict(_iter_disputed_versions(store, past.member, key, named, held))
-        requested += len(named.keys() - held.keys()) - len(reasons)
+    reported, disputed, requested = {line.get_key(): line for line in lines}, list[Dispute](), 0
+    for key in sorted(own.keys() | reported.keys()):
+        local_line, line = own.get(key), reported.get(key)
+        local_versions = dict(local_line.records) if local_line is not None else {}
+        listed_versions = dict(line.records) if line is not None else {}
+        reasons = dict(_iter_disputed_versions(store, past.member, key, listed_versions, local_versions))
+        requested += len(listed_versions.keys() - local_versions.keys()) - len(reasons)
         if key[0] == usage.member:
             # The signer holds only some versions of other members.
-            reasons |= dict.fromkeys(held.keys() - named.keys(), "the statement omits this version")
-        if here and line and held.keys() == named.keys() and (here.rows, here.size) != (line.rows, line.size):
+            reasons |= dict.fromkeys(
+                local_versions.keys() - listed_versions.keys(), "the statement omits this version"
+            )
+        if (
+            local_line
+            and line
+            and local_versions.keys() == listed_versions.keys()
+            and (local_line.rows, local_line.size) != (line.rows, line.size)
+        ):
             reasons = dict.fromkeys(
-                named, f"the records for this line total {here.rows} rows and {here.size} bytes"
+                listed_versions,
+                f"the records for this line total {local_line.rows} rows and {local_line.size} bytes",
             )
         if reasons:
             disputed.append(Dispute(*key, dict(sorted(reasons.items()))))
@@ -156,15 +175,19 @@ def find_usage_disputes(
 
 
 def _iter_disputed_versions(
-    store: HistoryReader, payer: str, key: tuple[str, str, str], named: dict[str, str], held: dict[str, str]
+    store: HistoryReader,
+    payer: str,
+    key: tuple[str, str, str],
+    listed_versions: dict[str, str],
+    local_versions: dict[str, str],
 ) -> Iterator[tuple[str, str]]:
     """Dispute named versions that the payer's line lacks, except others' unheld ones under an unrefused intent."""
-    counted = Counter(held.values())
-    for version_id, intent in (pair for pair in named.items() if pair[0] not in held):
-        if len(store.read) > READ_MAX:
-            store.read.clear()
-        counted[intent] += 1
-        version, asked = store.find(parse_record_id(version_id)), store.find(parse_record_id(intent))
+    versions_per_intent = Counter(local_versions.values())
+    for version_id, intent in (pair for pair in listed_versions.items() if pair[0] not in local_versions):
+        if len(store.cache) > CACHED_RECORDS_MAX:
+            store.cache.clear()
+        versions_per_intent[intent] += 1
+        version, intent_record = store.find(parse_record_id(version_id)), store.find(parse_record_id(intent))
         if version is not None:
             is_version = (
                 isinstance(version.body, MaterializationRecord) and version.header.outcome == "promoted"
@@ -173,11 +196,11 @@ def _iter_disputed_versions(
             yield version_id, misplaced if is_version else "this record is not an asset version"
         elif key[0] == payer:
             yield version_id, "your organization has no record of writing this version"
-        elif asked is None or not isinstance(asked.body, Intent):
+        elif intent_record is None or not isinstance(intent_record.body, Intent):
             yield version_id, "this node has neither the version nor its intent"
-        elif counted[intent] > _count_requested_versions(asked, key):
+        elif versions_per_intent[intent] > _count_requested_versions(intent_record, key):
             yield version_id, "this version was not requested by its intent"
-        elif any(record.header.kind == "refusal" for record in store.find_by_subject(asked.id)):
+        elif any(record.header.kind == "refusal" for record in store.find_by_subject(intent_record.id)):
             yield version_id, "the intent for this version was refused"
 
 

@@ -20,35 +20,37 @@ from comity.protocol.limits import COSIGNED_AHEAD_S, INT_MAX, LATE_S
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 
-def check_witness_cosignatures(verdict: LogVerdict, audit: ReportStatement, keyless: Collection[str]) -> None:
+def check_witness_cosignatures(
+    verdict: LogVerdict, audit: ReportStatement, unknown_signers: Collection[str]
+) -> None:
     """Add the keys that have cosigned, and a doubt for each witness that should have."""
-    stated, before, log = audit.log or LogManifest(), audit.question.before, verdict.logs[-1]
-    latest, first, words = audit.made + COSIGNED_AHEAD_S, stated.size - log.size, audit.wording
+    manifest, before, log = audit.log or LogManifest(), audit.question.before, verdict.logs[-1]
+    latest, first, wording = audit.made + COSIGNED_AHEAD_S, manifest.size - log.size, audit.wording
     for name in sorted({mark.witness.name for mark in verdict.marks if mark.witness and mark.at > latest}):
-        verdict.add_doubt(words("doubt.cosigned_ahead", name=name))
+        verdict.add_doubt(wording("doubt.cosigned_ahead", name=name))
     verdict.witnesses = _summarize_witnesses(mark for mark in verdict.marks if mark.at <= latest)
     if not log.signed:
-        verdict.add_doubt(words("doubt.no_checkpoint"), "whole")
+        verdict.add_doubt(wording("doubt.no_checkpoint"), "whole")
     ordered = sorted(verdict.witnesses, key=lambda witness: (witness.records, witness.until))
     newest = {witness.member or witness.name: witness for witness in ordered}
     # A witness that cosigned only logs of earlier keys may have been taken out of the settings.
     outside = (name for name, witness in newest.items() if not witness.member and witness.records > first)
     for name in sorted({*_collect_member_ids(verdict.epochs[-1:]), *outside} - {audit.member}):
         if (witness := newest.get(name)) is None:
-            verdict.add_doubt(words("doubt.not_cosigned", name=name))
+            verdict.add_doubt(wording("doubt.not_cosigned", name=name))
             continue
         # A witness that has just cosigned may have a clock that is behind.
-        is_fresh = witness.records >= first + log.signed and witness.name in stated.fresh
+        is_fresh = witness.records >= first + log.signed and witness.name in manifest.fresh
         if witness.until < before - (LATE_S if is_fresh else 0):
-            advice = "" if stated.fresh else f" {words('doubt.node_not_running')}"
+            advice = "" if manifest.fresh else f" {wording('doubt.node_not_running')}"
             verdict.add_doubt(
-                words("doubt.cosigned_until", name=name, at=format_utc_timestamp(witness.until)) + advice
+                wording("doubt.cosigned_until", name=name, at=format_utc_timestamp(witness.until)) + advice
             )
-    for name in sorted(keyless):
-        verdict.add_doubt(words("doubt.unknown_witness", name=name))
+    for name in sorted(unknown_signers):
+        verdict.add_doubt(wording("doubt.unknown_witness", name=name))
     if all(witness.until < before + LATE_S for witness in verdict.witnesses):
-        for name, why in stated.silent.items():
-            verdict.add_doubt(words("doubt.silent", name=name, why=why))
+        for name, reason in manifest.silent.items():
+            verdict.add_doubt(wording("doubt.silent", name=name, why=reason))
 
 
 def _summarize_witnesses(marks: Iterable[LogTimestamp]) -> list[WitnessSummary]:
@@ -76,18 +78,18 @@ def add_witness_confirmation(
     verdict: LogVerdict, folder: Path, audit: ReportStatement, named: Sequence[Verifier] = ()
 ) -> None:
     """Derive the confirmation from the cosignatures of members, and of the keys that the reader has named."""
-    stated, counted = audit.log or LogManifest(), defaultdict[str, list[LogTimestamp]](list)
+    manifest, marks_by_witness = audit.log or LogManifest(), defaultdict[str, list[LogTimestamp]](list)
     for mark in verdict.marks:
         if name := _get_trusted_witness_name(mark, verdict, audit, named):
-            counted[name].append(mark)
-    marks = [mark for of_witness in counted.values() for mark in of_witness]
+            marks_by_witness[name].append(mark)
+    marks = [mark for witness_marks in marks_by_witness.values() for mark in witness_marks]
     keys = {str(mark.witness) for mark in marks}
     verdict.witnesses = [replace(witness, confirmed=witness.key in keys) for witness in verdict.witnesses]
-    verdict.unwitnessed = stated.size - max((mark.place for mark in marks), default=0)
+    verdict.unwitnessed = manifest.size - max((mark.place for mark in marks), default=0)
     verdict.confirmation = WitnessConfirmation(
-        until=_compute_confirmed_times(counted, folder, audit)
+        until=_compute_confirmed_times(marks_by_witness, folder, audit)
         if _headers_cover_period(marks, audit)
-        else dict.fromkeys(counted, 0),
+        else dict.fromkeys(marks_by_witness, 0),
         members=sorted(_collect_member_ids(verdict.epochs[-1:]) - {audit.member}),
         unconfirmed=sorted({str(mark.witness) for mark in verdict.marks if mark.witness} - keys),
         is_alone=_collect_member_ids_since(verdict.epochs, audit.question.since) <= {audit.member},
@@ -98,12 +100,12 @@ def add_witness_confirmation(
 
 
 def _get_trusted_witness_name(
-    mark: LogTimestamp, verdict: LogVerdict, audit: ReportStatement, named: Sequence[Verifier]
+    mark: LogTimestamp, verdict: LogVerdict, audit: ReportStatement, trusted_keys: Sequence[Verifier]
 ) -> str:
     """The name under which a mark counts; empty if the operator alone could have made it."""
     if mark.witness is None:
         return ""
-    for key in named:
+    for key in trusted_keys:
         # The reader trusts this key's clock more than the time that the operator gave the report.
         if key.key == mark.witness.key:
             return mark.member or key.name
@@ -114,20 +116,24 @@ def _get_trusted_witness_name(
 
 def _headers_cover_period(marks: Sequence[LogTimestamp], audit: ReportStatement) -> bool:
     """Whether these marks alone show that the headers cover the period. The node can date its own marks at will."""
-    stated = audit.log or LogManifest()
-    if not marks or stated.headers is None:
+    manifest = audit.log or LogManifest()
+    if not marks or manifest.headers is None:
         return False
-    begin, end = find_period_bounds(marks, audit.question.since, audit.question.before, stated.size)
-    return stated.headers[0] <= begin.place and end <= stated.headers[1]
+    begin, end = find_period_bounds(marks, audit.question.since, audit.question.before, manifest.size)
+    return manifest.headers[0] <= begin.place and end <= manifest.headers[1]
 
 
 def _compute_confirmed_times(
-    counted: dict[str, list[LogTimestamp]], folder: Path, audit: ReportStatement
+    marks_by_witness: dict[str, list[LogTimestamp]], folder: Path, audit: ReportStatement
 ) -> dict[str, int]:
     """By witness: the time of its last cosignature, or the second before the oldest record that this lacks."""
-    last = {name: max((mark.place, mark.at) for mark in marks) for name, marks in sorted(counted.items())}
-    lacking = dict.fromkeys((place for place, _ in last.values()), INT_MAX)
-    for place, _, header in read_record_headers(folder, audit.log or LogManifest()):
+    last = {
+        name: max((mark.place, mark.at) for mark in marks) for name, marks in sorted(marks_by_witness.items())
+    }
+    oldest_uncovered = dict.fromkeys((position for position, _ in last.values()), INT_MAX)
+    for position, _, header in read_record_headers(folder, audit.log or LogManifest()):
         if header is not None:
-            lacking |= {end: min(at, header.at) for end, at in lacking.items() if end <= place}
-    return {name: max(1, min(at, lacking[place] - 1)) for name, (place, at) in last.items()}
+            oldest_uncovered |= {
+                end: min(at, header.at) for end, at in oldest_uncovered.items() if end <= position
+            }
+    return {name: max(1, min(at, oldest_uncovered[position] - 1)) for name, (position, at) in last.items()}

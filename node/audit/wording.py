@@ -5,7 +5,7 @@ come from a `Wording`, never from a string literal or from the messages that com
 time. Text that a report only stores, such as the statement's `coverage`, is not rendered again and is not frozen.
 
 Changing a released format's phrases or templates, or adding a sentence for a new cause code, requires a new format.
-Copy the newest files, raise `NEWEST_FORM`, allow the number in `folder.Statement`, and write new test vectors.
+Copy the newest files, raise `NEWEST_FORMAT`, allow the number in `folder.Statement`, and write new test vectors.
 
 Spec: docs/spec/report.md section 9.
 """
@@ -23,7 +23,7 @@ from comity.node.audit.legacy.formats import LAST_LEGACY_FORMAT, read_legacy_phr
 from comity.node.store.history import HeaderSummary
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
-NEWEST_FORM: Final = 7
+NEWEST_FORMAT: Final = 7
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,11 +50,11 @@ class Wording:
 
 
 @cache
-def load_wording(form: int) -> Wording:
+def load_wording(format_version: int) -> Wording:
     """Return the phrases of a report format."""
-    if form <= LAST_LEGACY_FORMAT:
-        return Wording(read_legacy_phrases(form, read_frozen_toml))
-    return Wording(read_frozen_toml(f"phrases_{form}.toml"))
+    if format_version <= LAST_LEGACY_FORMAT:
+        return Wording(read_legacy_phrases(format_version, read_frozen_toml))
+    return Wording(read_frozen_toml(f"phrases_{format_version}.toml"))
 
 
 def read_frozen_toml(name: str) -> dict[str, Any]:

@@ -31,16 +31,18 @@ UNPACKED_BYTES_MAX: Final = 64 * 2**30
 RATIO_MAX: Final = 200
 """Unpacked bytes for each byte of the whole zip file."""
 ANY_RATIO_BYTES_MAX: Final = 256 * 2**20
-OUTSIDE: Final = "outside of the report"
+OUTSIDE_FOLDER: Final = "outside of the report"
 """The folder for files that lie beside the report's folder. No signed name has a space."""
 
-_UNPACK: Final = "Extract it with another program, and then verify the report directory."
-_ASK_FOR_REPORT: Final = "Ask the sender for a zip file that contains only the report."
-_ESCAPING: Final = re.compile(r"^/.|^[A-Za-z]:|(^|/)\.\.[. ]*(/|$)")
-_DEVICE: Final = re.compile(r"(?i)(^|/)(con|conin\$|conout\$|prn|aux|nul|(com|lpt)[0-9¹²³]) *([./]|$)")
+_EXTRACT_HINT: Final = "Extract it with another program, and then verify the report directory."
+_RESEND_HINT: Final = "Ask the sender for a zip file that contains only the report."
+_PATH_TRAVERSAL: Final = re.compile(r"^/.|^[A-Za-z]:|(^|/)\.\.[. ]*(/|$)")
+_WINDOWS_DEVICE_NAME: Final = re.compile(
+    r"(?i)(^|/)(con|conin\$|conout\$|prn|aux|nul|(com|lpt)[0-9¹²³]) *([./]|$)"
+)
 _UNPORTABLE: Final = re.compile(r'[\x00-\x1f<>:"|?*]|[. ](/|$)|(^|/)[^/.]{1,6}~\d+(\.[^/.]{1,3})?(/|$)')
 """The last choice is a short name: on Windows, REPORT~1.HTM is report.html."""
-_OF_FINDER: Final = re.compile(r"(^|/)(__MACOSX/(.*/)?\._[^/]*|\.DS_Store)$")
+_FINDER_METADATA: Final = re.compile(r"(^|/)(__MACOSX/(.*/)?\._[^/]*|\.DS_Store)$")
 _NOT_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
 _IGNORED_BY_HFS: Final = re.compile(r"[\u200c-\u200f\u202a-\u202e\u206a-\u206f\ufeff]")
 _LOCAL_HEADER: Final = struct.Struct("<26xHH")
@@ -88,7 +90,7 @@ class _BoundedFile(io.FileIO):
     def read(self, size: int | None = -1, /) -> bytes:
         if (size or 0) > DIRECTORY_BYTES_MAX:
             raise ConfigError(
-                f"The zip file's entry list is larger than {DIRECTORY_BYTES_MAX:,} bytes. {_UNPACK}"
+                f"The zip file's entry list is larger than {DIRECTORY_BYTES_MAX:,} bytes. {_EXTRACT_HINT}"
             )
         return super().read(size)
 
@@ -113,23 +115,23 @@ def _extract_report(file: io.FileIO, zip_bytes: int, folder: Path) -> None:
 def _require_within_limits(entries: list[ZipInfo], zip_bytes: int, folder: Path) -> None:
     size = sum(entry.file_size for entry in entries)
     if len(entries) > ENTRIES_MAX:
-        raise ConfigError(f"The zip file has more than {ENTRIES_MAX:,} entries. {_ASK_FOR_REPORT}")
+        raise ConfigError(f"The zip file has more than {ENTRIES_MAX:,} entries. {_RESEND_HINT}")
     if size > UNPACKED_BYTES_MAX:
         raise ConfigError(
             f"The zip file expands to more than {UNPACKED_BYTES_MAX:,} bytes. Ask the sender for a report that covers a"
             " shorter period."
         )
     if size > max(ANY_RATIO_BYTES_MAX, RATIO_MAX * zip_bytes):
-        raise ConfigError(f"The zip file expands to more than {RATIO_MAX} times its size. {_ASK_FOR_REPORT}")
+        raise ConfigError(f"The zip file expands to more than {RATIO_MAX} times its size. {_RESEND_HINT}")
     if size > shutil.disk_usage(folder).free:
         raise ConfigError(
             f"There is not enough space in {folder.parent} to extract {size:,} bytes. Set TMPDIR to a directory with"
             " more free space."
         )
     if any(entry.flag_bits & _ENCRYPTED for entry in entries):
-        raise ConfigError(f"The zip file is encrypted. {_UNPACK}")
+        raise ConfigError(f"The zip file is encrypted. {_EXTRACT_HINT}")
     if any(entry.compress_type not in (ZIP_STORED, ZIP_DEFLATED) for entry in entries):
-        raise ConfigError(f"The zip file uses a compression method other than Deflate. {_UNPACK}")
+        raise ConfigError(f"The zip file uses a compression method other than Deflate. {_EXTRACT_HINT}")
 
 
 def _require_no_gaps(file: io.FileIO, entries: list[ZipInfo], list_offset: int) -> None:
@@ -150,23 +152,23 @@ def _require_adjacent(end: int, start: int) -> None:
 def _list_file_entries(entries: list[ZipInfo]) -> dict[ZipInfo, PurePosixPath]:
     """The name of each file, without Finder's metadata."""
     files: dict[ZipInfo, PurePosixPath] = {}
-    taken: dict[str, tuple[PurePosixPath, ZipInfo | None]] = {}
+    seen_names: dict[str, tuple[PurePosixPath, ZipInfo | None]] = {}
     for entry in entries:
         name = _validate_entry_name(entry)
         if entry.filename.endswith(("/", "\\")):
             continue
         for owner in ((name, entry), *((parent, None) for parent in name.parents)):
-            first = taken.setdefault(_normalize_file_name(str(owner[0])), owner)
+            first = seen_names.setdefault(_normalize_file_name(str(owner[0])), owner)
             if first != owner:
                 raise _build_unsafe_entry_error(owner[0], f"collides with {str(first[0])!r:.200}")
-        if not _OF_FINDER.search(str(name)):
+        if not _FINDER_METADATA.search(str(name)):
             files[entry] = name
     return files
 
 
 def _validate_entry_name(entry: ZipInfo) -> PurePosixPath:
     name, extra = entry.orig_filename.replace("\\", "/"), memoryview(entry.extra)
-    if _ESCAPING.search(name):
+    if _PATH_TRAVERSAL.search(name):
         raise _build_unsafe_entry_error(name, "points outside the extraction directory")
     if name.count("/") > DEPTH_MAX:
         raise _build_unsafe_entry_error(name, f"is nested more than {DEPTH_MAX} directories deep")
@@ -174,9 +176,13 @@ def _validate_entry_name(entry: ZipInfo) -> PurePosixPath:
         raise _build_unsafe_entry_error(name, "is a link or a special file")
     while extra[3:]:
         kind, size = struct.unpack_from("<HH", extra)
-        second = bytes(extra[9 : 4 + size]).decode().replace("\\", "/") if kind == _UNICODE_PATH else name
-        if _NOT_ASCII.sub("?", second) != _NOT_ASCII.sub("?", name):
-            raise _build_unsafe_entry_error(name, f"has the conflicting alternate name {second!r:.200}")
+        alternate_name = (
+            bytes(extra[9 : 4 + size]).decode().replace("\\", "/") if kind == _UNICODE_PATH else name
+        )
+        if _NOT_ASCII.sub("?", alternate_name) != _NOT_ASCII.sub("?", name):
+            raise _build_unsafe_entry_error(
+                name, f"has the conflicting alternate name {alternate_name!r:.200}"
+            )
         extra = extra[4 + size :]
     # Finder writes UTF-8 without the flag for it.
     with suppress(UnicodeError):
@@ -199,15 +205,15 @@ def _find_report_folder(names: Collection[PurePosixPath]) -> PurePosixPath:
         )
     if folders[1:]:
         raise ConfigError(
-            f"The zip file contains multiple reports, including {folders[0]}/ and {folders[1]}/. {_UNPACK}"
+            f"The zip file contains multiple reports, including {folders[0]}/ and {folders[1]}/. {_EXTRACT_HINT}"
         )
     return folders[0]
 
 
 def _resolve_extraction_path(name: PurePosixPath, root: PurePosixPath) -> str:
     """The path of a file in the temporary folder. Refuses names that Windows changes, and a second page."""
-    target = str(name.relative_to(root) if name.is_relative_to(root) else OUTSIDE / name)
-    if _DEVICE.search(target):
+    target = str(name.relative_to(root) if name.is_relative_to(root) else OUTSIDE_FOLDER / name)
+    if _WINDOWS_DEVICE_NAME.search(target):
         raise _build_unsafe_entry_error(name, "uses a reserved Windows device name")
     if _UNPORTABLE.search(target):
         raise _build_unsafe_entry_error(name, "has a name that Windows would reject or alter")
@@ -219,4 +225,4 @@ def _resolve_extraction_path(name: PurePosixPath, root: PurePosixPath) -> str:
 
 
 def _build_unsafe_entry_error(name: object, problem: str) -> DecodeError:
-    return DecodeError(f"The entry {str(name)!r:.200} {problem}. {_ASK_FOR_REPORT}")
+    return DecodeError(f"The entry {str(name)!r:.200} {problem}. {_RESEND_HINT}")

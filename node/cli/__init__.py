@@ -17,11 +17,11 @@ def main() -> None:
     gc.set_threshold(500_000, 20, 20)
     atexit.register(gc.freeze)
     escape_unencodable_output(sys.stdout)
-    from comity.node.cli.assembly import FOLDERS, build_app
+    from comity.node.cli.assembly import COMMAND_FOLDERS, build_app
     from comity.node.cli.terminal.commands import stub_unused_commands
 
     # Help, and the hints for a wrong word, need all commands.
-    app = build_app([name for name in sys.argv[1:2] if name in FOLDERS] or FOLDERS)
+    app = build_app([name for name in sys.argv[1:2] if name in COMMAND_FOLDERS] or COMMAND_FOLDERS)
     stub_unused_commands(app, sys.argv[1:])
     app()
 

@@ -15,7 +15,7 @@ import typer
 from comity import __version__
 from comity.node.cli.terminal.commands import HELP_ALL, RootCommandGroup
 
-_BY_FOLDER: Final = {
+_COMMANDS_BY_FOLDER: Final = {
     "authority": "agent credential key mcp",
     "decisions": "approve cause code decision intent ticket waiting why",
     "membership": "coalition",
@@ -24,9 +24,11 @@ _BY_FOLDER: Final = {
     "rules": "audit-mode evidence owner-policy policy record reference release taxonomy transition waive",
     "running": "adopt dev exec launch offer pool preview share",
 }
-FOLDERS: Final = {name: folder for folder, names in _BY_FOLDER.items() for name in names.split()}
+COMMAND_FOLDERS: Final = {
+    name: folder for folder, names in _COMMANDS_BY_FOLDER.items() for name in names.split()
+}
 """The folder of each command. Its module has the command's name."""
-_FURTHER_MODULES: Final = {
+_EXTRA_MODULES: Final = {
     "node": ("node_status", "node_backup", "node_doctor", "node_prune"),
     "coalition": ("coalition_invite", "coalition_changes", "coalition_proposals"),
     "key": ("key_sharing", "key_sealing"),
@@ -62,12 +64,12 @@ def build_app(names: Collection[str]) -> typer.Typer:
 
 @functools.cache
 def _load_command(name: str) -> typer.Typer:
-    modules = (name.replace("-", "_"), *_FURTHER_MODULES.get(name, ()))
+    modules = (name.replace("-", "_"), *_EXTRA_MODULES.get(name, ()))
     apps: list[typer.Typer] = [
-        importlib.import_module(f"comity.node.cli.{FOLDERS[name]}.{module}").app for module in modules
+        importlib.import_module(f"comity.node.cli.{COMMAND_FOLDERS[name]}.{module}").app for module in modules
     ]
-    for further in apps[1:]:
-        apps[0].add_typer(further)
+    for extra_app in apps[1:]:
+        apps[0].add_typer(extra_app)
     return apps[0]
 
 

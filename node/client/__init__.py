@@ -18,10 +18,14 @@ if TYPE_CHECKING:
     from comity.node.client.step_schemas import *
 
 __all__ = [
+    "ADDITIONAL_PARTITIONS_MAX",
     "CONTINUATIONS_MAX",
     "LAUNCHED_LATER_MAX",
     "LAUNCHED_STEPS_MAX",
+    "LAUNCH_LATER_STEPS_MAX",
+    "LAUNCH_STEPS_MAX",
     "RUNS_ASKED_MAX",
+    "RUNS_PER_REQUEST_MAX",
     "STARTED_TOGETHER_MAX",
     "AbandonRunRequest",
     "AbandonRunResponse",

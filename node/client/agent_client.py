@@ -17,7 +17,7 @@ from comity.node.client.connections import NodeAddress
 from comity.node.client.derived_client import DerivedClient
 from comity.node.client.node_errors import NodeError
 
-CALL_S: Final = 8_000.0
+CALL_TIMEOUT_S: Final = 8_000.0
 """The timeout of a call: longer than the node waits for a decision, an extract and a query together."""
 
 
@@ -27,22 +27,22 @@ class CancellationToken:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._socket: socket.socket | None = None
-        self._is_set = False
+        self._is_canceled = False
 
     def cancel(self) -> None:
         with self._lock:
-            self._is_set = True
+            self._is_canceled = True
             if self._socket is not None:
                 with contextlib.suppress(OSError):
                     # Not the method of TLS, whose state the other thread uses.
                     socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
 
-    def attach_socket(self, connected: socket.socket) -> None:
+    def attach_socket(self, connected_socket: socket.socket) -> None:
         """Raises: ConnectionAbortedError: the call is cancelled already."""
         with self._lock:
-            if self._is_set:
+            if self._is_canceled:
                 raise ConnectionAbortedError("the call was canceled")
-            self._socket = connected
+            self._socket = connected_socket
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,13 +74,13 @@ class AgentClient(DerivedClient):
         """The credentials of an agent of the node's organization, the newest first. `key` is its public key in hex."""
         return self._request_json(f"/v1/agent-credentials/{key}")
 
-    def call_tool(self, form: ToolCallRequest, cancel: CancellationToken | None = None) -> dict[str, Any]:
+    def call_tool(self, request: ToolCallRequest, cancel: CancellationToken | None = None) -> dict[str, Any]:
         """Call a tool. The answer has the form that `TOOLS` names for it."""
-        patient = AgentClient(self)
-        patient.timeout_s = CALL_S
-        patient._address = _CancellableAddress(self._address, cancel or CancellationToken())
-        answer = patient._request_bytes("POST", "/v1/agent-calls", msgspec.json.encode(form))
-        return msgspec.json.decode(answer, type=dict[str, Any])
+        call_client = AgentClient(self)
+        call_client.timeout_s = CALL_TIMEOUT_S
+        call_client._address = _CancellableAddress(self._address, cancel or CancellationToken())
+        response = call_client._request_bytes("POST", "/v1/agent-calls", msgspec.json.encode(request))
+        return msgspec.json.decode(response, type=dict[str, Any])
 
     def list_agents(self) -> list[AgentSummary]:
         return self._request_json("/v1/agents")

@@ -17,14 +17,14 @@ from comity.protocol.serialization.identifiers import sha256
 
 JOB: Final = "mcp"
 """The job of an agent's tickets."""
-ROWS_USUAL: Final = 200
+ROWS_DEFAULT: Final = 200
 ROWS_MAX: Final = 10_000
 """Rows of one answer. A language model reads fewer."""
-BYTES_USUAL: Final = 40_000
+BYTES_DEFAULT: Final = 40_000
 """The rows or tables of a usual answer, as JSON. Common clients take about 50,000 characters."""
 BYTES_MAX: Final = 1_048_576
-"""The rows of an answer if more than `ROWS_USUAL` are asked for: more than a language model reads at once."""
-WAIT_S_USUAL: Final = 20
+"""The rows of an answer if more than `ROWS_DEFAULT` are asked for: more than a language model reads at once."""
+DEFAULT_WAIT_S: Final = 20
 """With the 30 s of a query, a call stays within the minute after which common clients give up."""
 
 
@@ -84,7 +84,7 @@ class QueryArguments(_Arguments, frozen=True):
 
     sql: _Sql
     rows: Annotated[int, _build_field_metadata("Maximum number of rows to return.", ge=1, le=ROWS_MAX)] = (
-        ROWS_USUAL
+        ROWS_DEFAULT
     )
     purpose: _Purpose = ""
 
@@ -113,7 +113,7 @@ class WaitArguments(_Arguments, frozen=True):
 
     request: _Request
     seconds: Annotated[int, _build_field_metadata("Maximum number of seconds to wait.", ge=0, le=600)] = (
-        WAIT_S_USUAL
+        DEFAULT_WAIT_S
     )
 
 
@@ -142,7 +142,7 @@ class ToolCallRequest:
     nonce: str
     """A random string that gives each call a unique `run`."""
     tickets: str = ""
-    """Launch tickets for this call's `run`, as in `StepForm`. They prove which agent is making the call."""
+    """Launch tickets for this call's `run`, as in `StepRequest`. They prove which agent is making the call."""
 
     def compute_run_id(self) -> str:
         """The id of the request. A ticket for it is good for nothing else."""

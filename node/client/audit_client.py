@@ -10,8 +10,8 @@ import msgspec
 from comity.node.client.derived_client import DerivedClient
 from comity.node.client.node_client import NodeClient
 
-FETCHED_MAX = 10_000
-FETCH_S = 120.0
+RECORDS_PER_FETCH_MAX = 10_000
+FETCH_TIMEOUT_S = 120.0
 """The time that a node has for one request to fetch records."""
 
 
@@ -19,7 +19,7 @@ FETCH_S = 120.0
 class FetchRecordsRequest:
     """The records to fetch from other members, together with their dependencies."""
 
-    ids: Annotated[list[str], msgspec.Meta(max_length=FETCHED_MAX)]
+    ids: Annotated[list[str], msgspec.Meta(max_length=RECORDS_PER_FETCH_MAX)]
     """The record IDs, in hex."""
 
 
@@ -72,18 +72,20 @@ class AuditClient(DerivedClient):
 
     def __init__(self, client: NodeClient) -> None:
         super().__init__(client)
-        self.timeout_s = 2 * FETCH_S
+        self.timeout_s = 2 * FETCH_TIMEOUT_S
 
     def compare_member_votes(
-        self, member: str, since: int, before: int, place: str
+        self, member: str, since: int, before: int, cursor: str
     ) -> VoteComparisonResponse:
-        return self._request_json(f"/v1/members/{member}/votes?since={since}&before={before}&place={place}")
+        return self._request_json(f"/v1/members/{member}/votes?since={since}&before={before}&place={cursor}")
 
     def request_cosignatures(self) -> CheckpointResponse:
         return self._post("/v1/checkpoints", {}, CheckpointResponse)
 
     def fetch_records(self, ids: list[str]) -> None:
-        for first in range(0, len(ids), FETCHED_MAX):
+        for offset in range(0, len(ids), RECORDS_PER_FETCH_MAX):
             self._post(
-                "/v1/fetches", FetchRecordsRequest(ids[first : first + FETCHED_MAX]), FetchRecordsResponse
+                "/v1/fetches",
+                FetchRecordsRequest(ids[offset : offset + RECORDS_PER_FETCH_MAX]),
+                FetchRecordsResponse,
             )

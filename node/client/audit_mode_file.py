@@ -21,11 +21,11 @@ from comity.protocol.serialization.identifiers import (
     matches_pattern,
 )
 
-OBSERVED_FILE: Final = "observed.json"
+AUDIT_MODE_FILE: Final = "observed.json"
 BYTES_MAX: Final = 1_048_576
 """Some ten thousand patterns."""
-EVERYTHING: Final = "*/**"
-_NOT: Final = "!"
+ALL_ASSETS_PATTERN: Final = "*/**"
+_EXCLUSION_PREFIX: Final = "!"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,19 +44,24 @@ class AuditModePatterns:
         matching = (
             rule for rule in reversed(self.patterns) if matches_pattern(_strip_exclusion_prefix(rule), asset)
         )
-        return not _is_exclusion(next(matching, _NOT)) and (self.wish is None or self.wish.covers(asset))
+        return not _is_exclusion(next(matching, _EXCLUSION_PREFIX)) and (
+            self.wish is None or self.wish.covers(asset)
+        )
 
     def split_by_policy_coverage(self, governed: Collection[str]) -> tuple[tuple[str, ...], int]:
         """The patterns that overlap those of a coalition's policies, and the number of the others."""
-        wild = [pattern for pattern in governed if "*" in pattern]
-        named = tuple(
+        wildcards = [pattern for pattern in governed if "*" in pattern]
+        overlapping = tuple(
             rule
             for rule in self.patterns
-            if (bare := _strip_exclusion_prefix(rule)) in governed
-            or any(are_patterns_overlapping(bare, pattern) for pattern in (governed if "*" in bare else wild))
+            if (bare_pattern := _strip_exclusion_prefix(rule)) in governed
+            or any(
+                are_patterns_overlapping(bare_pattern, pattern)
+                for pattern in (governed if "*" in bare_pattern else wildcards)
+            )
         )
-        others = {rule for rule in self.patterns if not _is_exclusion(rule)}.difference(named)
-        return () if all(map(_is_exclusion, named)) else named, len(others)
+        others = {rule for rule in self.patterns if not _is_exclusion(rule)}.difference(overlapping)
+        return () if all(map(_is_exclusion, overlapping)) else overlapping, len(others)
 
     def to_lowercase(self) -> AuditModePatterns:
         return AuditModePatterns(tuple(map(str.lower, self.patterns)), self.wish and self.wish.to_lowercase())
@@ -65,20 +70,20 @@ class AuditModePatterns:
         return self._with_rule(pattern)
 
     def with_excluded(self, pattern: str) -> AuditModePatterns:
-        return self._with_rule(_NOT + pattern)
+        return self._with_rule(_EXCLUSION_PREFIX + pattern)
 
     def describe(self) -> str:
         """The patterns for people."""
         text = ""
-        for before, pattern in zip(("", *self.patterns), self.patterns, strict=False):
-            between = (
+        for previous, pattern in zip(("", *self.patterns), self.patterns, strict=False):
+            separator = (
                 ""
                 if not text
                 else "; also "
-                if _is_exclusion(before) and not _is_exclusion(pattern)
+                if _is_exclusion(previous) and not _is_exclusion(pattern)
                 else ", "
             )
-            text += between + (
+            text += separator + (
                 f"except {_strip_exclusion_prefix(pattern)}" if _is_exclusion(pattern) else pattern
             )
         return text
@@ -87,45 +92,45 @@ class AuditModePatterns:
         """The same with a later rule, beside the rules that it changes. Rules without an effect are left out."""
         pattern = _strip_exclusion_prefix(rule)
         rules = [old for old in self.patterns if not is_pattern_within(_strip_exclusion_prefix(old), pattern)]
-        against = [
+        conflicts = [
             index
             for index, old in enumerate(rules)
             if _is_exclusion(old) != _is_exclusion(rule)
             and are_patterns_overlapping(_strip_exclusion_prefix(old), pattern)
         ]
-        place = against[-1] + 1 if against else 0
+        position = conflicts[-1] + 1 if conflicts else 0
         if not any(
             _is_exclusion(old) == _is_exclusion(rule)
             and is_pattern_within(pattern, _strip_exclusion_prefix(old))
-            for old in rules[place:]
+            for old in rules[position:]
         ):
             # The rules from here on do not contradict it, so it can stand with those of its kind.
-            while place < len(rules) and _is_exclusion(rules[place]) != _is_exclusion(rule):
-                place += 1
-            while place < len(rules) and _is_exclusion(rules[place]) == _is_exclusion(rule):
-                place += 1
-            rules.insert(place, rule)
-        kept: list[str] = []
+            while position < len(rules) and _is_exclusion(rules[position]) != _is_exclusion(rule):
+                position += 1
+            while position < len(rules) and _is_exclusion(rules[position]) == _is_exclusion(rule):
+                position += 1
+            rules.insert(position, rule)
+        effective: list[str] = []
         for new in rules:
             if not _is_exclusion(new) or any(
                 not _is_exclusion(old) and are_patterns_overlapping(old, _strip_exclusion_prefix(new))
-                for old in kept
+                for old in effective
             ):
-                kept.append(new)
-        return AuditModePatterns(tuple(kept))
+                effective.append(new)
+        return AuditModePatterns(tuple(effective))
 
 
 def _is_exclusion(rule: str) -> bool:
-    return rule.startswith(_NOT)
+    return rule.startswith(_EXCLUSION_PREFIX)
 
 
 def _strip_exclusion_prefix(rule: str) -> str:
-    return rule.removeprefix(_NOT)
+    return rule.removeprefix(_EXCLUSION_PREFIX)
 
 
 def read_audit_mode_patterns(home: Path) -> AuditModePatterns:
     """The assets in audit mode; none without the file. An unreadable or malformed file raises `ConfigError`."""
-    path = home / OBSERVED_FILE
+    path = home / AUDIT_MODE_FILE
     try:
         with path.open("rb") as file:
             data = file.read(BYTES_MAX + 1)

@@ -9,15 +9,15 @@ from typing import Final, Literal, TypeAlias
 from comity.node.client.problems import RequestRefusedError, format_truncated_list
 from comity.protocol.errors import ConfigError
 
-COALITION: Final = "Comity-Coalition"
+COALITION_HEADER: Final = "Comity-Coalition"
 """The header of a request that names a coalition, by its name in percent-encoding or by its id."""
 COALITION_VARIABLE: Final = "COMITY_COALITION"
 """Environment variable: the name or ID of the coalition to use if the node belongs to more than one."""
-UNDECIDED: Final = "coalition_missing"
-UNKNOWN: Final = "not_a_member"
+AMBIGUOUS_COALITION_CODE: Final = "coalition_missing"
+UNKNOWN_COALITION_CODE: Final = "not_a_member"
 COALITIONS_MAX: Final = 64
 """Coalitions of one home. Each has a store with two open connections, and a stream to each of its peers."""
-DIGITS_MIN: Final = 6
+ID_PREFIX_LENGTH_MIN: Final = 6
 """The shortest beginning of an id that names a coalition."""
 
 MembershipStatus: TypeAlias = Literal["member", "left", "succeeded"]
@@ -48,25 +48,25 @@ def select_coalition(coalitions: Sequence[CoalitionMembership], named: str = "")
     Raises:
         Refused: `not_a_member`: no coalition has the name; `coalition_missing`: several could be meant.
     """
-    is_id = len(named) >= DIGITS_MIN
-    fitting = [
+    is_id = len(named) >= ID_PREFIX_LENGTH_MIN
+    matches = [
         entry
         for entry in coalitions
         if named in ("", entry.name) or (is_id and entry.coalition.startswith(named))
     ]
-    if not fitting:
-        has = (
+    if not matches:
+        detail = (
             f"Its coalitions are: {format_coalition_list(coalitions)}."
             if coalitions
             else "It has not joined any coalition yet."
         )
         raise RequestRefusedError(
-            UNKNOWN,
-            f"This node is not in a coalition named {named!r:.80}. {has}",
+            UNKNOWN_COALITION_CODE,
+            f"This node is not in a coalition named {named!r:.80}. {detail}",
             409,
             "To list its coalitions, run: comity coalition list",
         )
-    first, *others = filter_active_coalitions(fitting)
+    first, *others = filter_active_coalitions(matches)
     if others:
         message = f"More than one coalition matches: {format_coalition_list([first, *others])}."
         hint = f"Choose one with --coalition NAME or the {COALITION_VARIABLE} environment variable."
@@ -76,10 +76,15 @@ def select_coalition(coalitions: Sequence[CoalitionMembership], named: str = "")
 
 def get_coalition_label(entry: CoalitionMembership, coalitions: Sequence[CoalitionMembership]) -> str:
     """The word that chooses a coalition: its name, or the beginning of its id if the name would choose another."""
-    alike = filter_active_coalitions([other for other in coalitions if other.name == entry.name])
-    return entry.name if alike == [entry] else entry.coalition[:16]
+    same_name = filter_active_coalitions([other for other in coalitions if other.name == entry.name])
+    return entry.name if same_name == [entry] else entry.coalition[:16]
 
 
 def format_coalition_list(coalitions: Sequence[CoalitionMembership]) -> str:
-    words = ((entry.name, get_coalition_label(entry, coalitions)) for entry in coalitions)
-    return format_truncated_list([name if name == word else f"{word} ({name})" for name, word in words])
+    labels = ((entry.name, get_coalition_label(entry, coalitions)) for entry in coalitions)
+    return format_truncated_list(
+        [
+            name if name == coalition_label else f"{coalition_label} ({name})"
+            for name, coalition_label in labels
+        ]
+    )

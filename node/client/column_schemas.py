@@ -10,7 +10,7 @@ ANY_INPUT: Final = ""
 REPLACED: Final = ""
 """Stands for the class of a column that an obligation replaces by its name."""
 SUPERSEDED: Final = "superseded"
-"""The only code of a `FailureForm` if the work goes on under a second intent."""
+"""The only code of a `FailureRequest` if the work goes on under a second intent."""
 
 ContactKind: TypeAlias = Literal["e-mail addresses", "telephone numbers", "IBANs", "card numbers"]
 ShapeType: TypeAlias = Literal["text", "whole", "fraction", "time", "boolean", "nested", "other"]
@@ -21,14 +21,14 @@ SHAPE_ROWS: Final = 10_000
 """Most rows from which a shape is taken. They show whether values repeat, in a few milliseconds for a column."""
 LABELS_MAX: Final = 200
 """A text with more different values is no list of labels. There are about so many countries."""
-PERSONS: Final = "names of persons"
-_NEARLY_ALL: Final = 0.9
+PERSON_NAMES: Final = "names of persons"
+_NEARLY_ALL_RATIO: Final = 0.9
 _VALUE_LABELS: Final = {
     "e-mail addresses": "email addresses",
     "telephone numbers": "phone numbers",
-    PERSONS: "people's names",
+    PERSON_NAMES: "people's names",
 }
-_TYPE_WORDS: Final[dict[ShapeType, str]] = {
+_TYPE_LABELS: Final[dict[ShapeType, str]] = {
     "text": "text",
     "whole": "integers",
     "fraction": "numbers",
@@ -113,20 +113,20 @@ class ColumnShape:
 
     def describe(self) -> str:
         """Such as "text, nearly all distinct"."""
-        what = _TYPE_WORDS[self.type]
+        description = _TYPE_LABELS[self.type]
         if self.digits > 1:
-            what += f" with {self.digits} digits"
+            description += f" with {self.digits} digits"
         if self.contact:
-            what += f" containing {describe_values(self.contact)}"
+            description += f" containing {describe_values(self.contact)}"
         if not self.rows:
-            return f"{what}, no values"
+            return f"{description}, no values"
         if self.type in ("boolean", "nested"):
-            return what
+            return description
         if self.distinct == 1:
-            return f"{what}, one distinct value"
-        if self.distinct >= _NEARLY_ALL * self.rows:
-            return f"{what}, nearly all distinct"
-        return f"{what}, {self.distinct:,} distinct values in {self.rows:,} rows"
+            return f"{description}, one distinct value"
+        if self.distinct >= _NEARLY_ALL_RATIO * self.rows:
+            return f"{description}, nearly all distinct"
+        return f"{description}, {self.distinct:,} distinct values in {self.rows:,} rows"
 
 
 def describe_values(kind: str) -> str:

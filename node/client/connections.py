@@ -44,9 +44,9 @@ WORKER_TIMEOUT_S: Final = 90.0
 megabit a second."""
 CA_BYTES_MAX: Final = 1_048_576
 """A bundle of the certificates that a system trusts has a quarter of that."""
-CONNECT_S: Final = 10.0
+CONNECT_TIMEOUT_S: Final = 10.0
 """The timeout to connect. A host that drops packets would otherwise cost the timeout of a request."""
-_ALIVE_S: Final = 15
+_KEEPALIVE_S: Final = 15
 """Seconds without data after which the system asks whether the other end of a connection still exists."""
 _QUEUE_PAUSE_S: Final = 0.01
 _PEM: Final = re.compile(r"-----BEGIN CERTIFICATE-----(.*?)-----END CERTIFICATE-----", re.DOTALL)
@@ -99,17 +99,19 @@ class UnixAddress:
                 hint="Run `comity node status` to see whether it is busy or still starting.",
             )
         if isinstance(exc, PermissionError):
-            return NodeUnreachableError(f"You do not have permission to open {self.path}.", hint=OTHER_USER)
+            return NodeUnreachableError(
+                f"You do not have permission to open {self.path}.", hint=OTHER_USER_HINT
+            )
         return NodeUnreachableError(f"{self.path}: {exc}")
 
 
-AT_A_WORKER: Final = (
+WORKER_ENVIRONMENT_HINT: Final = (
     "This environment is configured as a worker, which can only run steps. Run this command on the node's"
     " machine, as the user that runs the node. To test the worker's configuration, run `comity worker"
     " check`."
 )
 """Cure for a command that needs a node's home, in the environment of a worker."""
-OTHER_USER: Final = (
+OTHER_USER_HINT: Final = (
     "Only the user that runs the node can read the node directory. To give this program its own token, run"
     " `comity worker issue` and set the environment variables that it prints."
 )
@@ -185,7 +187,7 @@ class _TlsConnection(http.client.HTTPSConnection):
     """An HTTPS connection. It uses no proxy, and notices a host that has gone."""
 
     def __init__(self, host: str, port: int, context: ssl.SSLContext, timeout_s: float) -> None:
-        super().__init__(host, port, timeout=min(CONNECT_S, timeout_s), context=context)
+        super().__init__(host, port, timeout=min(CONNECT_TIMEOUT_S, timeout_s), context=context)
         self._timeout_s = timeout_s
 
     def connect(self) -> None:
@@ -195,7 +197,7 @@ class _TlsConnection(http.client.HTTPSConnection):
         for name in ("TCP_KEEPIDLE", "TCP_KEEPALIVE", "TCP_KEEPINTVL"):
             # macOS has another name for the first one.
             if hasattr(socket, name):
-                self.sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), _ALIVE_S)
+                self.sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), _KEEPALIVE_S)
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,7 +214,7 @@ class WorkerAccess:
         Raises:
             ConfigError: a value is not what it has to be.
         """
-        wanted = (
+        error_message = (
             f"{NODE_VARIABLE} must have the format https://HOST:PORT, got {self.node!r:.80}. Use the value"
             " printed by `comity worker issue`."
         )
@@ -220,10 +222,10 @@ class WorkerAccess:
             parts = urlsplit(self.node)
             host, port = parts.hostname, parts.port
         except ValueError as exc:
-            raise ConfigError(wanted) from exc
+            raise ConfigError(error_message) from exc
         rest = (parts.username, parts.password, parts.path.strip("/"), parts.query, parts.fragment)
         if parts.scheme != "https" or not host or not port or any(rest):
-            raise ConfigError(wanted)
+            raise ConfigError(error_message)
         return TlsAddress(host, port, _create_tls_context(self.ca))
 
     # Aliases for the names in earlier releases.
@@ -240,9 +242,9 @@ def read_worker_access(environment: Mapping[str, str] = os.environ) -> WorkerAcc
     if not any(variables.values()):
         return None
     if environment.get(HOME_VARIABLE):
-        named = next(name for name, value in variables.items() if value)
+        conflicting = next(name for name, value in variables.items() if value)
         raise ConfigError(
-            f"{HOME_VARIABLE} and {named} cannot both be set. On the node's machine, set only"
+            f"{HOME_VARIABLE} and {conflicting} cannot both be set. On the node's machine, set only"
             f" {HOME_VARIABLE}. On a worker, set only {', '.join(WORKER_VARIABLES)}."
         )
     missing = [name for name, value in variables.items() if not value]

@@ -18,11 +18,11 @@ ExpiringItemKind: TypeAlias = Literal[
     "recognition",
 ]
 _DAY_S: Final = 86_400
-NOTICE_S: Final = 14 * _DAY_S
+EXPIRY_WARNING_S: Final = 14 * _DAY_S
 """Steps and the node's health warn for so long before an end: time enough to renew, even over a holiday."""
-RENEWAL_S: Final = 30 * _DAY_S
+RENEWAL_WINDOW_S: Final = 30 * _DAY_S
 """`comity renew` renews what ends so soon. The health warns of a certificate from then on."""
-MADE_TO_END_S: Final = 7 * _DAY_S
+SHORT_LIFETIME_S: Final = 7 * _DAY_S
 """A shorter life is for one piece of work, or a program renews it. Nobody gets a notice."""
 FREE_BYTES_MIN: Final = 64 * 1_048_576
 """A node that cannot write stops. With less free space, a day of votes may not fit."""
@@ -65,9 +65,9 @@ class ExpiringItem:
     @property
     def is_short_lived(self) -> bool:
         """Whether its life is too short for a notice. No step runs without the node's certificate and credential."""
-        return self.ends - self.began < MADE_TO_END_S and not self.is_default
+        return self.ends - self.began < SHORT_LIFETIME_S and not self.is_default
 
-    def is_due(self, now: int, within_s: int = NOTICE_S) -> bool:
+    def is_due(self, now: int, within_s: int = EXPIRY_WARNING_S) -> bool:
         """Whether it has ended, or ends soon. The first half of a short life gets no notice."""
         return self.ends - now <= min(within_s, (self.ends - self.began) // 2)
 

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-_LEAVING: Final = re.compile(
+_EXPORT_KEYWORDS: Final = re.compile(
     r"(^|[^a-z])(exports?|exported|outbound|outgoing|released|s?ftp|reverse_?etl|open_?data|anonymi[sz]ed|deidentified"
     r"|(for|to)_partners?|partner_(drop|exports?|extracts?|feeds?|reports?|shares?)|weitergabe|anonymisiert)([^a-z]|$)"
 )
@@ -23,7 +23,7 @@ _EXPORT_FOLDER: Final = re.compile(
 """Words in a folder, group, or schema that affect only proposals and warnings."""
 _IMPORT_FOLDER: Final = re.compile(r"(^|[^a-z])(raw|staging|stg|sources?|landing|inbound|imports?)([^a-z]|$)")
 """A folder such as `raw/external` contains data from outside, rather than for outside."""
-_ELSEWHERE: Final = re.compile(
+_REMOTE_STORE: Final = re.compile(
     r"S3|GCS|ADLS|Azure|BigQuery|Databricks|Redshift|Snowflake|Sheets|Http|(?<!file)://"
 )
 """Classes and places of IO managers that write to another service."""
@@ -70,33 +70,33 @@ class ProjectAsset(msgspec.Struct, frozen=True):
     def find_export_reason(self, *, is_closed: bool = False) -> str:
         """Why others probably get the data; empty if nothing says so. Only a closed policy looks at dbt's folders."""
         folder = self.folder if is_closed else ""
-        sign = detect_export(
+        reason = detect_export(
             self.asset, group=self.group, folder=folder, store=self.store, published=self.published
         )
-        if sign or not is_closed:
-            return sign
+        if reason or not is_closed:
+            return reason
         return suggest_export(self.asset, group=self.group, folder=folder, schema=self.schema)
 
 
 def suggest_export(asset: str, *, group: str = "", folder: str = "", schema: str = "") -> str:
     """Return why an asset's location suggests an export, or an empty string. This never stops a step."""
-    places = {"key prefix": asset.rpartition("/")[0], "group": group, "folder": folder, "schema": schema}
-    for where, name in places.items():
+    candidates = {"key prefix": asset.rpartition("/")[0], "group": group, "folder": folder, "schema": schema}
+    for label, name in candidates.items():
         text = name.lower()
-        match = _LEAVING.search(text) or (
+        match = _EXPORT_KEYWORDS.search(text) or (
             None if _IMPORT_FOLDER.search(text) else _EXPORT_FOLDER.search(text)
         )
         if match:
-            return f"the word '{match[2]}' in its {where}"
+            return f"the word '{match[2]}' in its {label}"
     return ""
 
 
 def find_remote_io_managers(stores: Sequence[Sequence[str]]) -> set[str]:
     """The keys of the IO managers that write to another service, except one that keeps most of a project's assets.
 
-    Others may read there. That is only a reason to warn. `stores` has an entry for each asset, as `sign_of_leaving`.
+    Others may read there. That is only a reason to warn. `stores` has an entry for each asset, as `detect_export`.
     """
-    counts = Counter(store[0] for store in stores if store and _ELSEWHERE.search(" ".join(store[1:])))
+    counts = Counter(store[0] for store in stores if store and _REMOTE_STORE.search(" ".join(store[1:])))
     return {key for key, count in counts.items() if 2 * count <= len(stores)}
 
 
@@ -113,8 +113,8 @@ def detect_export(
     """
     if published:
         return "its IO manager copies it to partners"
-    places = {"its name": asset, "its group": group, "its folder": folder}
+    candidates = {"its name": asset, "its group": group, "its folder": folder}
     if store:
-        places[f"its IO manager {store[0]}"] = re.sub(r"([a-z])([A-Z])", r"\1_\2", " ".join(store))
-    matches = ((where, _LEAVING.search(text.lower())) for where, text in places.items())
-    return next((f"the word '{match[2]}' in {where}" for where, match in matches if match), "")
+        candidates[f"its IO manager {store[0]}"] = re.sub(r"([a-z])([A-Z])", r"\1_\2", " ".join(store))
+    matches = ((label, _EXPORT_KEYWORDS.search(text.lower())) for label, text in candidates.items())
+    return next((f"the word '{match[2]}' in {label}" for label, match in matches if match), "")

@@ -19,7 +19,7 @@ ReaderStatus: TypeAlias = Literal["unknown", "none", "declared", "observed"]
 """`declared` and `none` come from the asset's own code location. `observed`: a step elsewhere has read the asset."""
 OUTGOING: Final = "outgoing"
 """The data class of exports."""
-REVIEW: Final = "comity policy review"
+REVIEW_COMMAND: Final = "comity policy review"
 ALL_WITHHELD_FIX: Final = (
     "In its entry, move at least one column from `withhold` to `keep`, `mask`, or `keep_personal`, and publish the"
     ' policy. If the asset is not an export, remove `keep` and `withhold`, and set data_class = "internal"'
@@ -45,7 +45,7 @@ class ExportTerms:
     """The columns that were explicitly marked as withheld."""
     noted: list[str] = field(default_factory=list[str], compare=False)
     """The columns that the node has already profiled from enough rows."""
-    review: str = field(default=REVIEW, compare=False)
+    review: str = field(default=REVIEW_COMMAND, compare=False)
     """The command for reviewing the columns in the coalition that set these terms."""
     decided: dict[str, list[str]] = field(default_factory=dict[str, list[str]], compare=False)
     """The columns listed in each coalition's policy, keyed by that coalition's review command."""
@@ -61,12 +61,12 @@ class ExportTerms:
 
     def format_review_commands(self, columns: list[str]) -> str:
         """The commands, each in backticks, of the coalitions whose lists lack some of these columns."""
-        lacking = [
+        commands = [
             review
-            for review, listed in self.decided.items()
-            if filter_listed_columns(columns, listed) != columns
+            for review, listed_columns in self.decided.items()
+            if filter_listed_columns(columns, listed_columns) != columns
         ]
-        return " and ".join(f"`{review}`" for review in lacking or [self.review])
+        return " and ".join(f"`{review}`" for review in commands or [self.review])
 
     @property
     def is_scanned_for_pii(self) -> bool:
@@ -163,7 +163,7 @@ class ExportsResponse:
     exports: list[ExportState]
     unread: dict[str, list[str]]
     """The personal columns of assets that are not exports and that no governed step reads, keyed by asset ID."""
-    review: str = REVIEW
+    review: str = REVIEW_COMMAND
     """The command for reviewing the exports."""
     unclassified: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
     """The personal columns of unread assets that match only `internal` wildcards in a closed policy, keyed by asset ID.

@@ -1,7 +1,7 @@
 """Defines the requests and answers for governed assets, copies, deletions, policy trials, proposals, invitations.
 
 They ask which assets policy covers, and whether a member may get a copy of a version. They try the policies of a draft,
-and propose the next epoch. `governance_answers` has the answers for people who look.
+and propose the next epoch. `governance_responses` has the answers for people who look.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class GovernedAssetsResponse:
     """The member that runs the node, and the patterns for the assets that its signed policy covers.
 
     `namespaces` lists the domains with which the member's asset IDs start. `observed` lists the patterns for the assets
-    in audit mode, in the format of `Observed`.
+    in audit mode, in the format of `AuditModePatterns`.
     """
 
     member: str
@@ -30,7 +30,7 @@ class GovernedAssetsResponse:
     observed: list[str] = field(default_factory=list[str])
 
 
-EVERYBODY = "*"
+ALL_MEMBERS = "*"
 """Stands for every other member, in a form: everybody who can read a shared location."""
 
 
@@ -119,7 +119,7 @@ class ReleaseResponse:
     `approvals` lists the authority classes whose approval the policy requires, whether or not they have approved.
     `withheld` lists the version's data classes that the policy does not release to the member. `causes` explains what
     is missing and how to resolve it. `record` is the ID of the release record, if any. `sidecar` is the base64-encoded
-    sidecar to store next to a copy that is made now. `kept` has the same meaning as `digests` in `KeptResults`; if it
+    sidecar to store next to a copy that is made now. `kept` has the same meaning as `digests` in `RetainedVersions`; if it
     is null, the store changes nothing. `old` is the previous version, if the store should delete its copy.
     """
 

@@ -33,8 +33,8 @@ def to_json_value(value: object) -> Any:
             return value
 
 
-plain_term: Final[Callable[[CodedReason], ReasonEntry]] = msgspec.to_builtins
-plain_way: Final[Callable[[ExecutionModePrediction], ExecutionModeEntry]] = msgspec.to_builtins
+reason_to_json: Final[Callable[[CodedReason], ReasonEntry]] = msgspec.to_builtins
+execution_mode_to_json: Final[Callable[[ExecutionModePrediction], ExecutionModeEntry]] = msgspec.to_builtins
 
 
 def to_permitted_part(output: PermittedOutput) -> PermittedPart:

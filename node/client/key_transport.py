@@ -17,7 +17,7 @@ from comity.protocol.exchange.sealing import SealedFileHeader
 KeysByHeader: TypeAlias = dict[SealedFileHeader, bytes]
 """The key for each heading that a file may have."""
 
-_INFO: Final = b"comity keys v1"
+_HPKE_INFO: Final = b"comity keys v1"
 _Pairs: TypeAlias = list[tuple[SealedFileHeader, bytes]]
 
 
@@ -100,7 +100,7 @@ def wrap_keys(keys: KeysByHeader, recipient: bytes) -> bytes:
     try:
         public = X25519PublicKey.from_public_bytes(recipient)
         return bytes(
-            _create_hpke_suite().encrypt(msgspec.msgpack.encode(list(keys.items())), public, info=_INFO)
+            _create_hpke_suite().encrypt(msgspec.msgpack.encode(list(keys.items())), public, info=_HPKE_INFO)
         )
     except ValueError:
         raise ConfigError("The recipient key is not a valid X25519 key.") from None
@@ -121,7 +121,7 @@ class KeyUnwrapper:
         from cryptography.exceptions import InvalidTag
 
         try:
-            pairs = _create_hpke_suite().decrypt(wrapped, self._private, info=_INFO)
+            pairs = _create_hpke_suite().decrypt(wrapped, self._private, info=_HPKE_INFO)
             return dict(msgspec.msgpack.decode(pairs, type=_Pairs))
         except (InvalidTag, ValueError, msgspec.DecodeError):
             raise ConfigError("Cannot decrypt the keys received from the asset's writer.") from None

@@ -20,11 +20,11 @@ from comity.node.client.step_schemas import (
     StepResponse,
 )
 
-LAUNCHED_STEPS_MAX: Final = 256
+LAUNCH_STEPS_MAX: Final = 256
 """The number of steps of one launch that the node asks for. The others ask when they begin."""
-LAUNCHED_LATER_MAX: Final = 64
+LAUNCH_LATER_STEPS_MAX: Final = 64
 """The number of steps of one launch that the node explains. Each costs one judgement."""
-RUNS_ASKED_MAX: Final = 256
+RUNS_PER_REQUEST_MAX: Final = 256
 """The number of held runs in one question: one page of an orchestrator's queue."""
 CONTINUATIONS_MAX: Final = 1_024
 """The number of runs that can replace one run, for its parts and over time. Each time less work is left."""
@@ -33,7 +33,7 @@ _NAMESPACE: Final = uuid.uuid5(uuid.NAMESPACE_URL, "urn:comity:continued-run")
 
 @dataclass(frozen=True, slots=True)
 class LaunchStepSpec:
-    """A step in a run to be launched, with the `StepForm` fields that differ between the run's steps."""
+    """A step in a run to be launched, with the `StepRequest` fields that differ between the run's steps."""
 
     step: str
     outputs: list[OutputSpec]
@@ -117,7 +117,7 @@ class HeldRunStatus:
 
 @dataclass(frozen=True, slots=True)
 class RunStatusRequest:
-    """The held runs to look up, at most `RUNS_ASKED_MAX`."""
+    """The held runs to look up, at most `RUNS_PER_REQUEST_MAX`."""
 
     runs: list[str]
 
@@ -156,3 +156,6 @@ RunStanding = HeldRunStatus
 StandingsForm = RunStatusRequest
 continuation_of = compute_continuation_id
 continues = is_continuation
+LAUNCHED_LATER_MAX = LAUNCH_LATER_STEPS_MAX
+LAUNCHED_STEPS_MAX = LAUNCH_STEPS_MAX
+RUNS_ASKED_MAX = RUNS_PER_REQUEST_MAX

@@ -6,11 +6,11 @@ import urllib.parse
 from dataclasses import asdict, dataclass
 from typing import Any, Final
 
-NEXT: Final = "Comity-Next"
+NEXT_PAGE_HEADER: Final = "Comity-Next"
 """The header of an answer that leaves entries out: the value of `before` for the next page."""
-LEFT_OUT: Final = "Comity-Left-Out"
+REMAINING_COUNT_HEADER: Final = "Comity-Left-Out"
 """The header that says how many entries are left out, if the node has counted them."""
-LEFT_OUT_MAX: Final = 10_000
+REMAINING_COUNT_MAX: Final = 10_000
 """The node counts no further. One more than this number means that more entries are left out."""
 LIMIT_MAX: Final = 1_000
 
@@ -52,8 +52,8 @@ class ListPage:
     """One page of a list.
 
     Attributes:
-        next: the value to pass as `Selection.before` to get the remaining entries. Empty if there are none.
-        left_out: the number of remaining entries, capped at `LEFT_OUT_MAX` + 1. It is 0 if there are none or the node
+        next: the value to pass as `ListFilter.before` to get the remaining entries. Empty if there are none.
+        left_out: the number of remaining entries, capped at `REMAINING_COUNT_MAX` + 1. It is 0 if there are none or the node
             did not count them.
     """
 

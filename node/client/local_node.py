@@ -39,17 +39,17 @@ CLUSTER_VARIABLES: Final = ("KUBERNETES_SERVICE_HOST", "ECS_CONTAINER_METADATA_U
 RULES_FOLDER: Final = "comity"
 POLICY_FILE: Final = "policy.toml"
 """The file in the rules folder by which a project has rules."""
-REALM: Final = "preview/local"
-OUTSIDE: Final = "outside.local.test"
+LOCAL_ENVIRONMENT: Final = "preview/local"
+EXTERNAL_DOMAIN: Final = "outside.local.test"
 """The domain of assets that a project only reads. No policy of a local node covers it."""
-START_S: Final = 60.0
+START_TIMEOUT_S: Final = 60.0
 """Until the node answers. It needs about two seconds on a machine that does nothing else."""
-POLL_S: Final = 0.05
+POLL_INTERVAL_S: Final = 0.05
 LOG_BYTES_MAX: Final = 1_048_576
 _PROJECT_FILE: Final = ".comity-local"
 """The file beside the homes that names the project."""
-_IN_FORCE: Final = "rules.sha256"
-_ANSWER_BYTES: Final = 65_536
+_ACTIVE_DIGEST_FILE: Final = "rules.sha256"
+_REPORT_BYTES_MAX: Final = 65_536
 _NEEDS_REVIEW: Final = re.compile(rb'(?m)^(?:(?!//).)*@needs\s*\(\s*"[^"]*\b(?:code_review|voucher)\b')
 
 
@@ -136,12 +136,12 @@ class LocalNode:
     def read_active_digest(self) -> str:
         """The digest of the rules by which the node decides; empty before it has any."""
         try:
-            return (self.home / _IN_FORCE).read_text()
+            return (self.home / _ACTIVE_DIGEST_FILE).read_text()
         except OSError:
             return ""
 
     def save_active_digest(self, digest: str) -> None:
-        (self.home / _IN_FORCE).write_text(digest)
+        (self.home / _ACTIVE_DIGEST_FILE).write_text(digest)
 
     def start(self) -> None:
         """Have the node run under the rules that the project has now. It may run already.
@@ -151,8 +151,8 @@ class LocalNode:
         """
         if self.read_active_digest() != self.compute_rules_digest() or not is_listening(self.home):
             self._spawn_if_needed("start")
-        # `latest_local_node` looks at the time.
-        (self.home / _IN_FORCE).touch()
+        # `find_latest_local_node` looks at the time.
+        (self.home / _ACTIVE_DIGEST_FILE).touch()
 
     def resume(self) -> None:
         """Have the node run under the rules that it has, for work that has begun and for questions.
@@ -181,12 +181,12 @@ class LocalNode:
         """Run `comity.node.local_node`, and wait until it reports that the node answers, or an error."""
         if self.log_path.exists() and self.log_path.stat().st_size > LOG_BYTES_MAX:
             self.log_path.unlink()
-        words = (sys.executable, "-P", "-m", "comity.node.local_node", action, str(self.home), str(lock))
+        argv = (sys.executable, "-P", "-m", "comity.node.local_node", action, str(self.home), str(lock))
         with (
             self.log_path.open("ab") as log,
             # It leaves the node to a child of its own, and ends at once.
             subprocess.Popen(  # noqa: S603  the words are ours
-                words,
+                argv,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=log,
@@ -198,12 +198,12 @@ class LocalNode:
                 pass_fds=(lock,),
             ) as process,
         ):
-            if process.stdout is None or not select.select([process.stdout], [], [], START_S)[0]:
+            if process.stdout is None or not select.select([process.stdout], [], [], START_TIMEOUT_S)[0]:
                 os.killpg(process.pid, signal.SIGKILL)
                 raise ConfigError(
-                    f"The local node did not start within {START_S:g} s. Check its log: {self.log_path}"
+                    f"The local node did not start within {START_TIMEOUT_S:g} s. Check its log: {self.log_path}"
                 )
-            line = process.stdout.readline(_ANSWER_BYTES)
+            line = process.stdout.readline(_REPORT_BYTES_MAX)
         if not line:
             raise ConfigError(f"The local node failed to start. Check its log: {self.log_path}")
         report = json.loads(line)
@@ -213,9 +213,9 @@ class LocalNode:
 
 def is_listening(home: Path) -> bool:
     """Whether a node listens on the socket of a home."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as tried:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         try:
-            tried.connect(str(home / "node.sock"))
+            probe.connect(str(home / "node.sock"))
         except BlockingIOError:
             # Its queue is full.
             return True
@@ -232,7 +232,7 @@ def _acquire_start_lock(path: Path, log: Path) -> Generator[int, None, None]:
 
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        deadline = time.monotonic() + 2 * START_S
+        deadline = time.monotonic() + 2 * START_TIMEOUT_S
         while True:
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -240,10 +240,10 @@ def _acquire_start_lock(path: Path, log: Path) -> Generator[int, None, None]:
             except BlockingIOError:
                 if time.monotonic() > deadline:
                     raise ConfigError(
-                        f"Timed out after {2 * START_S:g} s waiting for another process to start the local"
+                        f"Timed out after {2 * START_TIMEOUT_S:g} s waiting for another process to start the local"
                         f" node. Check its log: {log}"
                     ) from None
-                time.sleep(POLL_S)
+                time.sleep(POLL_INTERVAL_S)
         yield descriptor
     finally:
         os.close(descriptor)
@@ -268,15 +268,15 @@ def find_local_node_for_code(code: Path) -> LocalNode:
     The rules are beside the code, or in a folder above it, up to the root of the repository or of the Python project.
     """
     code = code.resolve()
-    above = [code, *code.parents]
-    marks = (".git", "pyproject.toml")
-    roots = (i for mark in marks for i, folder in enumerate(above) if (folder / mark).exists())
+    ancestors = [code, *code.parents]
+    root_markers = (".git", "pyproject.toml")
+    roots = (i for marker in root_markers for i, folder in enumerate(ancestors) if (folder / marker).exists())
     # Folders further up may belong to somebody else.
     root = next(roots, 1 if (code / "__init__.py").is_file() else 0)
-    for folder in above[: root + 1]:
+    for folder in ancestors[: root + 1]:
         if (folder / RULES_FOLDER / POLICY_FILE).is_file():
             return LocalNode(folder, ruled=True)
-    return LocalNode(above[root], ruled=False)
+    return LocalNode(ancestors[root], ruled=False)
 
 
 def find_local_node_by_directory(home: Path) -> LocalNode | None:
@@ -291,19 +291,21 @@ def find_local_node_by_directory(home: Path) -> LocalNode | None:
 def find_latest_local_node(folder: Path) -> LocalNode | None:
     """The local node that was used last, of the project that a folder is in. None if that project has none."""
     folder = folder.resolve()
-    here = find_local_node_for_code(folder)
+    current = find_local_node_for_code(folder)
     candidates: list[tuple[int, float, LocalNode]] = []
     with contextlib.suppress(ConfigError, OSError):
-        for mark in get_state_root().glob(f"*/*/{_IN_FORCE}"):
-            node = find_local_node_by_directory(mark.parent)
+        for marker in get_state_root().glob(f"*/*/{_ACTIVE_DIGEST_FILE}"):
+            node = find_local_node_by_directory(marker.parent)
             if node is None:
                 continue
             # Code may lie below the root of a repository, and have its rules there.
             is_below = (folder / ".git").exists() and node.project.is_relative_to(folder)
-            has_other_rules = here.ruled and node.project != here.project
-            is_around = folder.is_relative_to(node.project) and not has_other_rules
-            if is_around or (is_below and not here.ruled):
-                candidates.append((len(node.project.parts) if is_around else 0, mark.stat().st_mtime, node))
+            has_other_rules = current.ruled and node.project != current.project
+            contains_folder = folder.is_relative_to(node.project) and not has_other_rules
+            if contains_folder or (is_below and not current.ruled):
+                candidates.append(
+                    (len(node.project.parts) if contains_folder else 0, marker.stat().st_mtime, node)
+                )
     return max(candidates, key=lambda candidate: candidate[:2])[2] if candidates else None
 
 
@@ -313,9 +315,12 @@ def get_state_root() -> Path:
     Raises:
         ConfigError: the user has no home directory.
     """
-    named = os.environ.get("XDG_STATE_HOME", "")
+    xdg_state_home = os.environ.get("XDG_STATE_HOME", "")
     try:
-        return Path(named if Path(named).is_absolute() else Path.home() / ".local" / "state") / "comity"
+        return (
+            Path(xdg_state_home if Path(xdg_state_home).is_absolute() else Path.home() / ".local" / "state")
+            / "comity"
+        )
     except RuntimeError as exc:
         raise ConfigError(
             f"Cannot find a directory for the local node's state. Set HOME or XDG_STATE_HOME. Details: {exc}"

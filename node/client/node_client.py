@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
 
 import msgspec
 
-from comity.node.client.coalition_choice import COALITION
+from comity.node.client.coalition_choice import COALITION_HEADER
 from comity.node.client.connections import (
-    AT_A_WORKER,
     NODE_VARIABLE,
-    OTHER_USER,
+    OTHER_USER_HINT,
+    WORKER_ENVIRONMENT_HINT,
     WORKER_TIMEOUT_S,
     NodeAddress,
     TlsAddress,
@@ -143,17 +143,17 @@ ListName: TypeAlias = Literal[
 ]
 """The lists of the API that have pages."""
 
-KEYS_S: Final = 300.0
+KEYS_WAIT_S: Final = 300.0
 """The node asks each writer of a step in turn, and gives each twenty seconds."""
-ANSWER_BYTES_MAX: Final = 16 * 1_048_576
+RESPONSE_BYTES_MAX: Final = 16 * 1_048_576
 """The size of one answer. The largest is a page of decisions with their workings."""
 TOKEN_BYTES_MAX: Final = 4_096
 WAIT_S_MAX: Final = 600.0
-"""How long the node keeps one request open (`StepForm.wait_s`)."""
+"""How long the node keeps one request open (`StepRequest.wait_s`)."""
 TIMEOUT_S: Final = 30.0
 """The timeout of a request, without the wait that the caller asks for."""
 
-REPEATS: Final = "Comity-Repeats"
+REPEATS_HEADER: Final = "Comity-Repeats"
 """The header of a request that repeats another one: how many seconds ago that one was sent. The node then answers with
 the record that it may have written meanwhile."""
 _SOCKET_NAME: Final = "node.sock"
@@ -183,7 +183,7 @@ class NodeClient:
         self._address: NodeAddress = UnixAddress(self.socket_path)
         self._token = token
         self._token_file: Path | None = None
-        self._local: LocalNode | None = None
+        self._local_node: LocalNode | None = None
         self._coalition = ""
 
     @classmethod
@@ -200,19 +200,23 @@ class NodeClient:
             # An operator may also look. So a lost token stops nobody until the node starts again and makes it.
             path = path.with_name("operator")
         if not path.parent.exists() and not (Path(home) / _SETTINGS_NAME).exists():
-            cure = AT_A_WORKER if os.environ.get(NODE_VARIABLE) else "Create one with `comity node init`."
-            raise ConfigError(f"There is no node directory at {home}. {cure}")
+            remedy = (
+                WORKER_ENVIRONMENT_HINT
+                if os.environ.get(NODE_VARIABLE)
+                else "Create one with `comity node init`."
+            )
+            raise ConfigError(f"There is no node directory at {home}. {remedy}")
         try:
             with path.open("rb") as file:
                 data = file.read(TOKEN_BYTES_MAX + 1)
         except OSError as exc:
-            how = format_stop_instructions(Path(home) / _SOCKET_NAME)
-            first = f"stop the node ({how}), then " if how else ""
-            cure = (
-                f"To create the token, {first}start the node with `comity node start --home"
+            stop_instructions = format_stop_instructions(Path(home) / _SOCKET_NAME)
+            stop_first = f"stop the node ({stop_instructions}), then " if stop_instructions else ""
+            remedy = (
+                f"To create the token, {stop_first}start the node with `comity node start --home"
                 f" {shlex.quote(str(home))}`."
             )
-            hint = OTHER_USER if isinstance(exc, PermissionError) else cure
+            hint = OTHER_USER_HINT if isinstance(exc, PermissionError) else remedy
             raise ConfigError(f"Cannot read the token file {path}: {exc.strerror}. {hint}") from exc
         try:
             token = data.decode("ascii").strip()
@@ -234,7 +238,7 @@ class NodeClient:
             raise ConfigError(f"{path}: {exc}") from exc
         client._token_file = path
         # The commands of an operator know what to do without a node.
-        client._local = find_local_node_by_directory(Path(home)) if role != "operator" else None
+        client._local_node = find_local_node_by_directory(Path(home)) if role != "operator" else None
         return client
 
     @classmethod
@@ -327,7 +331,7 @@ class NodeClient:
         return self._post("/v1/launches/standings", form, list[HeldRunStatus])
 
     def list_held_runs(self) -> list[str]:
-        """List the runs that the node is tracking as held, up to `RUNS_ASKED_MAX`."""
+        """List the runs that the node is tracking as held, up to `RUNS_PER_REQUEST_MAX`."""
         return self._get("/v1/launches/held", list[str])
 
     def abandon_run(self, form: AbandonRunRequest) -> AbandonRunResponse:
@@ -388,7 +392,7 @@ class NodeClient:
         """Get the keys for sealed inputs. The node requests them from the members that wrote the inputs."""
         from comity.node.client.key_transport import KeysResponse
 
-        return self._post("/v1/keys", form, KeysResponse, KEYS_S)
+        return self._post("/v1/keys", form, KeysResponse, KEYS_WAIT_S)
 
     def find_sealed_versions(self, versions: list[str]) -> SealedVersions:
         """Check which of the given versions from your organization must be sealed."""
@@ -412,12 +416,13 @@ class NodeClient:
         """List your out-of-date versions. For the exchange, list only those whose copies must be deleted."""
         from comity.node.client.governance_schemas import OutOfDateVersion
 
-        old: list[OutOfDateVersion] = []
+        versions: list[OutOfDateVersion] = []
         while page := self._get(
-            f"/v1/out-of-date?place={place}&after={old[-1].actuation if old else ''}", list[OutOfDateVersion]
+            f"/v1/out-of-date?place={place}&after={versions[-1].actuation if versions else ''}",
+            list[OutOfDateVersion],
         ):
-            old += page
-        return old
+            versions += page
+        return versions
 
     def record_deletion(self, form: DeletionRequest) -> DeletionResponse:
         """Have the node sign a record stating that a store has no files left for an out-of-date version."""
@@ -466,11 +471,15 @@ class NodeClient:
         return self._request_json("/v1/coalition")
 
     def get_list_page(self, name: ListName, chosen: ListFilter) -> ListPage:
-        """Get one filtered page of a list. For the next page, pass `Listed.next` as `chosen.before`."""
-        from comity.node.client.list_filters import LEFT_OUT, NEXT, ListPage
+        """Get one filtered page of a list. For the next page, pass `ListPage.next` as `chosen.before`."""
+        from comity.node.client.list_filters import NEXT_PAGE_HEADER, REMAINING_COUNT_HEADER, ListPage
 
-        answer, headers = self._send_with_local_restart("GET", f"/v1/{name}{chosen.to_query_string()}", None)
-        return ListPage(_decode_untyped_json(answer), headers.get(NEXT, ""), int(headers.get(LEFT_OUT, "0")))
+        body, headers = self._send_with_local_restart("GET", f"/v1/{name}{chosen.to_query_string()}", None)
+        return ListPage(
+            _decode_untyped_json(body),
+            headers.get(NEXT_PAGE_HEADER, ""),
+            int(headers.get(REMAINING_COUNT_HEADER, "0")),
+        )
 
     def list_credentials(self) -> list[CredentialEntry]:
         """Get the first page of credentials."""
@@ -664,17 +673,19 @@ class NodeClient:
         """Allow the holder of an invitation code to connect. Only `comity coalition invite` can use this."""
         return self._request_json("/v1/invitations", form)
 
-    def _get(self, path: str, answer: type[T], wait_s: float = 0.0) -> T:
-        return _decode_response(self._request_bytes("GET", path, None, wait_s), answer)
+    def _get(self, path: str, response_type: type[T], wait_s: float = 0.0) -> T:
+        return _decode_response(self._request_bytes("GET", path, None, wait_s), response_type)
 
-    def _request_json(self, path: str, form: object = None) -> T:  # type: ignore[type-var]  # the caller says which type
+    def _request_json(self, path: str, request: object = None) -> T:  # type: ignore[type-var]  # the caller says which type
         """Send a form, or ask for what is at a path. The answer has plain values, whose types are not checked."""
-        body = msgspec.json.encode(form) if form is not None else None
-        answer: T = _decode_untyped_json(self._request_bytes("GET" if body is None else "POST", path, body))
-        return answer
+        body = msgspec.json.encode(request) if request is not None else None
+        response: T = _decode_untyped_json(self._request_bytes("GET" if body is None else "POST", path, body))
+        return response
 
-    def _post(self, path: str, form: object, answer: type[T], wait_s: float = 0.0) -> T:
-        return _decode_response(self._request_bytes("POST", path, msgspec.json.encode(form), wait_s), answer)
+    def _post(self, path: str, request: object, response_type: type[T], wait_s: float = 0.0) -> T:
+        return _decode_response(
+            self._request_bytes("POST", path, msgspec.json.encode(request), wait_s), response_type
+        )
 
     def _request_bytes(
         self,
@@ -682,10 +693,10 @@ class NodeClient:
         path: str,
         body: bytes | None,
         wait_s: float = 0.0,
-        bytes_max: int = ANSWER_BYTES_MAX,
-        repeats_s: float | None = None,
+        bytes_max: int = RESPONSE_BYTES_MAX,
+        first_sent_ago_s: float | None = None,
     ) -> bytes:
-        return self._send_with_local_restart(method, path, body, wait_s, bytes_max, repeats_s)[0]
+        return self._send_with_local_restart(method, path, body, wait_s, bytes_max, first_sent_ago_s)[0]
 
     def _send_with_local_restart(
         self,
@@ -693,17 +704,17 @@ class NodeClient:
         path: str,
         body: bytes | None,
         wait_s: float = 0.0,
-        bytes_max: int = ANSWER_BYTES_MAX,
-        repeats_s: float | None = None,
+        bytes_max: int = RESPONSE_BYTES_MAX,
+        first_sent_ago_s: float | None = None,
     ) -> tuple[bytes, http.client.HTTPMessage]:
         """Send a request. If a local node has ended, start it, and send the request again."""
         try:
-            return self._send_request(method, path, body, wait_s, bytes_max, repeats_s)
+            return self._send_request(method, path, body, wait_s, bytes_max, first_sent_ago_s)
         except NodeNotRunningError:
-            if self._local is None:
+            if self._local_node is None:
                 raise
-            self._local.resume()
-        return self._send_request(method, path, body, wait_s, bytes_max, repeats_s)
+            self._local_node.resume()
+        return self._send_request(method, path, body, wait_s, bytes_max, first_sent_ago_s)
 
     def _send_request(
         self,
@@ -712,11 +723,11 @@ class NodeClient:
         body: bytes | None,
         wait_s: float,
         bytes_max: int,
-        repeats_s: float | None,
+        first_sent_ago_s: float | None,
     ) -> tuple[bytes, http.client.HTTPMessage]:
         """Send one request. All errors of other libraries are translated here.
 
-        `repeats_s` is how many seconds ago the same request was sent first, if its answer was lost.
+        `retry_age_s` is how many seconds ago the same request was sent first, if its answer was lost.
         """
         if not 0.0 <= wait_s <= WAIT_S_MAX:
             raise InvalidRequestError(
@@ -727,9 +738,9 @@ class NodeClient:
         if body is not None:
             headers["Content-Type"] = "application/json"
         if self._coalition:
-            headers[COALITION] = _quote_url_part(self._coalition)
-        if repeats_s is not None:
-            headers[REPEATS] = f"{repeats_s:.3f}"
+            headers[COALITION_HEADER] = _quote_url_part(self._coalition)
+        if first_sent_ago_s is not None:
+            headers[REPEATS_HEADER] = f"{first_sent_ago_s:.3f}"
         connection = self._address.create_connection(timeout_s)
         deadline = time.monotonic() + timeout_s
         try:
@@ -847,10 +858,10 @@ def _read_bounded(response: http.client.HTTPResponse, bytes_max: int, deadline: 
     return b"".join(parts)
 
 
-def _decode_response(data: bytes, answer: type[T]) -> T:
+def _decode_response(data: bytes, response_type: type[T]) -> T:
     """Read an answer. Unknown fields are ignored. A missing field, or one of another type, is an error."""
     try:
-        return msgspec.json.decode(data, type=answer)
+        return msgspec.json.decode(data, type=response_type)
     except (msgspec.DecodeError, RecursionError) as exc:
         message = f"The node's response has an unexpected format: {exc}"
         raise InvalidResponseError(

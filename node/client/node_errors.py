@@ -120,7 +120,7 @@ class InvalidResponseError(NodeError):
     default_code = "answer_invalid"
 
 
-_ERROR_OF_STATUS: Final[dict[int, type[NodeError]]] = {
+_ERRORS_BY_STATUS: Final[dict[int, type[NodeError]]] = {
     401: InvalidTokenError,
     403: RoleForbiddenError,
     404: NotFoundError,
@@ -148,11 +148,11 @@ def parse_error_response(status: int, data: bytes) -> NodeError:
         problem = msgspec.json.decode(data, type=ErrorResponse)
     except (msgspec.DecodeError, RecursionError):
         problem = ErrorResponse(code="", message=f"The node returned status {status} without an explanation.")
-    kind = NotAMemberError if problem.code == "not_a_member" else _ERROR_OF_STATUS.get(status)
-    if kind is None:
-        kind = NodeFaultError if status >= http.client.INTERNAL_SERVER_ERROR else InvalidResponseError
-    code = problem.code or kind.default_code
-    return kind(problem.message, code=code, hint=problem.hint or HINTS.get(code, ""))
+    error_class = NotAMemberError if problem.code == "not_a_member" else _ERRORS_BY_STATUS.get(status)
+    if error_class is None:
+        error_class = NodeFaultError if status >= http.client.INTERNAL_SERVER_ERROR else InvalidResponseError
+    code = problem.code or error_class.default_code
+    return error_class(problem.message, code=code, hint=problem.hint or HINTS.get(code, ""))
 
 
 # Aliases for the names in earlier releases.

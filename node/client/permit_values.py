@@ -8,9 +8,9 @@ from typing import Final
 
 from comity.protocol.decision_inputs.masked_columns import MaskedColumn, UpstreamMasking
 
-LISTED_BYTES: Final = 16
+LIST_HASH_BYTES: Final = 16
 """Bytes of the hash of one entry of a list."""
-LISTED_MAX: Final = 500_000
+LIST_ENTRIES_MAX: Final = 500_000
 """Entries of a list."""
 VALUES_BYTES_MAX: Final = 64 * 1_048_576
 """The answer of the node. It holds three of the longest lists in base64, each entry in two spellings."""
@@ -60,10 +60,12 @@ class PermitValues:
 
     def for_output(self, asset: str) -> PermitValues:
         """The same for one output."""
-        return replace(self, earlier={name: past for name, past in self.earlier.items() if name == asset})
+        return replace(
+            self, earlier={name: masking for name, masking in self.earlier.items() if name == asset}
+        )
 
     def list_replaced_columns(self) -> list[MaskedColumn]:
-        return [column for past in self.earlier.values() for column in past.replaced]
+        return [column for masking in self.earlier.values() for column in masking.replaced]
 
     def find_agent_written_input(self) -> str:
-        return max((past.by_agent for past in self.earlier.values()), default="")
+        return max((masking.by_agent for masking in self.earlier.values()), default="")

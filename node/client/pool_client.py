@@ -26,14 +26,14 @@ from comity.node.client.pool_schemas import (
     PooledResultResponse,
 )
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, ENDING, parse_sealed_header
+from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, SEALED_FOOTER, parse_sealed_header
 from comity.protocol.limits import BUNDLE_BYTES_MAX
 from comity.protocol.pooling.display_tables import DisplayTable
 from comity.protocol.pooling.files import AggregatesFile
 
-READ_S: Final = 600.0
+TABLE_READ_WAIT_S: Final = 600.0
 """The time in which a site reads an offered table."""
-PARTNERS_S: Final = 60.0
+PARTNER_WAIT_S: Final = 60.0
 """The time in which the node asks partners for an answer or for records."""
 
 
@@ -41,36 +41,36 @@ def list_offered_tables(client: NodeClient) -> list[OfferedTable]:
     return client._get("/v1/offered-tables", list[OfferedTable])
 
 
-def submit_query(client: NodeClient, form: PooledQueryRequest) -> PooledQueryEntry:
-    return client._post("/v1/questions", form, PooledQueryEntry)
+def submit_query(client: NodeClient, request: PooledQueryRequest) -> PooledQueryEntry:
+    return client._post("/v1/questions", request, PooledQueryEntry)
 
 
-def fetch_site_response(client: NodeClient, form: CollectRequest) -> CollectResponse:
-    return client._post("/v1/site-answers", form, CollectResponse, PARTNERS_S)
+def fetch_site_response(client: NodeClient, request: CollectRequest) -> CollectResponse:
+    return client._post("/v1/site-answers", request, CollectResponse, PARTNER_WAIT_S)
 
 
-def save_pooled_result(client: NodeClient, form: PooledResultRequest) -> PooledResultResponse:
+def save_pooled_result(client: NodeClient, request: PooledResultRequest) -> PooledResultResponse:
     data = client._request_bytes(
-        "POST", "/v1/pooled", msgspec.json.encode(form), PARTNERS_S, 2 * BUNDLE_BYTES_MAX
+        "POST", "/v1/pooled", msgspec.json.encode(request), PARTNER_WAIT_S, 2 * BUNDLE_BYTES_MAX
     )
     return _decode_response(data, PooledResultResponse)
 
 
-def offer_table(client: NodeClient, form: OfferRequest) -> OwnOffer:
-    return client._post("/v1/offers", form, OwnOffer, READ_S)
+def offer_table(client: NodeClient, request: OfferRequest) -> OwnOffer:
+    return client._post("/v1/offers", request, OwnOffer, TABLE_READ_WAIT_S)
 
 
-def update_offer(client: NodeClient, form: OfferChangeRequest) -> OwnOffer:
-    return client._post("/v1/offer-changes", form, OwnOffer, READ_S)
+def update_offer(client: NodeClient, request: OfferChangeRequest) -> OwnOffer:
+    return client._post("/v1/offer-changes", request, OwnOffer, TABLE_READ_WAIT_S)
 
 
 def list_own_offers(client: NodeClient) -> list[OwnOffer]:
-    return client._get("/v1/offers", list[OwnOffer], READ_S)
+    return client._get("/v1/offers", list[OwnOffer], TABLE_READ_WAIT_S)
 
 
-def list_queries(client: NodeClient, limit: int, beginning: str = "") -> list[PooledQueryEntry]:
+def list_queries(client: NodeClient, limit: int, id_prefix: str = "") -> list[PooledQueryEntry]:
     return client._get(
-        f"/v1/questions?limit={limit}&beginning={beginning}", list[PooledQueryEntry], PARTNERS_S
+        f"/v1/questions?limit={limit}&beginning={id_prefix}", list[PooledQueryEntry], PARTNER_WAIT_S
     )
 
 
@@ -86,13 +86,13 @@ def decrypt_aggregates_file(file: AggregatesFile, key: bytes | None) -> Aggregat
     """
     from cryptography.exceptions import InvalidTag
 
-    heading = parse_sealed_header(file.content).to_bytes()
+    header = parse_sealed_header(file.content).to_bytes()
     try:
-        decryptor = import_crypto_module().Cobblestone256Decryptor(key or b"", heading)
-        plain = decryptor.update(file.content[len(heading) : -ENDING.size]) + decryptor.finalize()
+        decryptor = import_crypto_module().Cobblestone256Decryptor(key or b"", header)
+        plaintext = decryptor.update(file.content[len(header) : -SEALED_FOOTER.size]) + decryptor.finalize()
     except (InvalidTag, ValueError):
         raise DecodeError("the sealed file was modified, or the key does not match it") from None
-    opened = AggregatesFile(plain[:-CONTENT_SALT_BYTES], plain[-CONTENT_SALT_BYTES:])
-    if opened.is_sealed or opened.digest != file.digest:
+    decrypted = AggregatesFile(plaintext[:-CONTENT_SALT_BYTES], plaintext[-CONTENT_SALT_BYTES:])
+    if decrypted.is_sealed or decrypted.digest != file.digest:
         raise DecodeError("the sealed file's content does not match its digest")
-    return opened
+    return decrypted

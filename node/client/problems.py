@@ -1,4 +1,4 @@
-"""Defines `Refused`, the node's API error with a stable code; parses ids in forms, and shortens lists in messages."""
+"""Defines `RequestRefusedError`, the node's API error with a stable code; parses ids in forms, and shortens lists in messages."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from comity.protocol.serialization.identifiers import DIGEST_BYTES
 
 NAME_BYTES_MAX: Final = 1_024
 """The size of a name that `why` is asked about: an asset with its partition."""
-NAMED_MAX: Final = 16
+LISTED_NAMES_MAX: Final = 16
 """Names of one kind that a message lists."""
 
 
@@ -25,7 +25,7 @@ class ErrorResponse:
 
 
 class RequestRefusedError(ComityError):  # noqa: N818  # it is an answer, not a fault
-    """The node refuses a local request. The refusal becomes a `Problem` with an HTTP status."""
+    """The node refuses a local request. The refusal becomes a `ErrorResponse` with an HTTP status."""
 
     def __init__(self, code: str, message: str, status: int = 409, hint: str = "") -> None:
         super().__init__(message)
@@ -38,8 +38,8 @@ class RequestRefusedError(ComityError):  # noqa: N818  # it is an answer, not a 
 def join_sentences(*parts: str) -> str:
     """Join the non-empty parts of a message, adding a period between parts that have no final punctuation."""
     sentences = [part for part in parts if part]
-    closed = [part if part.endswith((".", "?", "!")) else f"{part}." for part in sentences[:-1]]
-    return " ".join([*closed, *sentences[-1:]])
+    terminated = [part if part.endswith((".", "?", "!")) else f"{part}." for part in sentences[:-1]]
+    return " ".join([*terminated, *sentences[-1:]])
 
 
 def format_clause(*parts: str) -> str:
@@ -49,7 +49,7 @@ def format_clause(*parts: str) -> str:
 
 
 def build_not_found_error(
-    record_id: bytes, kind: str, wanted: str, otherwise: str, hint: str
+    record_id: bytes, kind: str, expected: str, missing_message: str, hint: str
 ) -> RequestRefusedError:
     """The refusal if an id does not belong to a record of the wanted kind.
 
@@ -58,16 +58,16 @@ def build_not_found_error(
         wanted: the wanted kind, with its article.
         otherwise: the message if this node holds no such record.
     """
-    named = record_id.hex()[:16]
+    short_id = record_id.hex()[:16]
     if not kind:
-        return RequestRefusedError("not_found", otherwise, 404, hint)
-    message = f"Expected {wanted}, but {named} is a record of kind {kind.replace('_', ' ')}."
+        return RequestRefusedError("not_found", missing_message, 404, hint)
+    message = f"Expected {expected}, but {short_id} is a record of kind {kind.replace('_', ' ')}."
     return RequestRefusedError(
-        "not_found", message, 404, f"To inspect the record, run: comity record show {named}"
+        "not_found", message, 404, f"To inspect the record, run: comity record show {short_id}"
     )
 
 
-def parse_hex_id(text: str, what: str) -> bytes:
+def parse_hex_id(text: str, field_name: str) -> bytes:
     """Read a record id, a digest or a key in a form. `what` names it in the error.
 
     Raises:
@@ -79,11 +79,11 @@ def parse_hex_id(text: str, what: str) -> bytes:
         value = b""
     if len(value) != DIGEST_BYTES:
         raise RequestRefusedError(
-            "form_invalid", f"{what}: expected {2 * DIGEST_BYTES} hex digits, got {text!r:.80}.", 422
+            "form_invalid", f"{field_name}: expected {2 * DIGEST_BYTES} hex digits, got {text!r:.80}.", 422
         )
     return value
 
 
 def format_truncated_list(names: Sequence[str]) -> str:
     """The first names of a list, for a message. Dots stand for the others."""
-    return ", ".join(names[:NAMED_MAX]) + (", ..." if len(names) > NAMED_MAX else "")
+    return ", ".join(names[:LISTED_NAMES_MAX]) + (", ..." if len(names) > LISTED_NAMES_MAX else "")

@@ -20,8 +20,8 @@ class CodedReason:
 
     def describe(self) -> str:
         """The sentence. Without one, the code with its parameters, and the rule that says it."""
-        listed = ", ".join(f"{name} {value}" for name, value in sorted(self.parameters.items()))
-        text = f"{self.code} ({listed})" if listed else self.code
+        parameters_text = ", ".join(f"{name} {value}" for name, value in sorted(self.parameters.items()))
+        text = f"{self.code} ({parameters_text})" if parameters_text else self.code
         return self.message or (f"{text}, from the rule {self.rule}" if self.rule else text)
 
     # Aliases for the names in earlier releases.

@@ -10,7 +10,7 @@ import msgspec
 from comity.node.client.responses import RequestFact
 from comity.protocol.exchange.sealing import SealedFileHeader
 
-LOOKED: Final = "looked"
+PREVIEW_CLAIM: Final = "looked"
 """The claim by which a person asks for the rows of a version (`observed`). The node keeps it only if it shows them."""
 
 

@@ -10,11 +10,11 @@ from pathlib import Path
 @cache
 def _load_retry_flags() -> dict[tuple[str, str], bool | None]:
     """By family and code. The file is read only when an error is asked about."""
-    pages = json.loads((Path(__file__).parent.parent / "messages" / "causes.json").read_bytes())
+    causes = json.loads((Path(__file__).parent.parent / "messages" / "causes.json").read_bytes())
     # Among the causes of a refusal, one that only defers says nothing about a retry.
     return {
-        (page["family"], page["code"]): None if page.get("effect") == "defers" else page.get("retryable")
-        for page in pages
+        (cause["family"], cause["code"]): None if cause.get("effect") == "defers" else cause.get("retryable")
+        for cause in causes
     }
 
 

@@ -33,9 +33,9 @@ from comity.protocol.pooling.files import AggregatesFile
 from comity.protocol.pooling.terms import TableTerms
 from comity.protocol.serialization.identifiers import sha256
 
-ANSWER_BYTES_MAX: Final = 64 * 1_048_576
+RESULT_BYTES_MAX: Final = 64 * 1_048_576
 """Far more than the rows of an answer take. A sandbox that an agent has taken over must not fill the memory."""
-LOOK_S: Final = 0.02
+POLL_INTERVAL_S: Final = 0.02
 """Time between two looks at whether a job is still wanted."""
 
 
@@ -55,9 +55,9 @@ class RunnerSettings(msgspec.Struct, frozen=True):
         return Path(f"{self.folder}.cancelled")
 
 
-def get_sealed_extracts_folder(extracts: Path, *, make: bool = True) -> Path:
-    """The folder that takes the place of a home's `extracts` for sealed data. Raises as `memory_folder`."""
-    return prepare_memory_folder(make=make) / f"extracts-{sha256(os.fsencode(extracts)).hex()[:16]}"
+def get_sealed_extracts_folder(extracts: Path, *, create: bool = True) -> Path:
+    """The folder that takes the place of a home's `extracts` for sealed data. Raises as `prepare_memory_folder`."""
+    return prepare_memory_folder(create=create) / f"extracts-{sha256(os.fsencode(extracts)).hex()[:16]}"
 
 
 class ExtractTableSpec(msgspec.Struct, frozen=True):
@@ -251,7 +251,7 @@ class JobProcessError(ComityError):
 
     def __init__(self, message: str, *, late: bool = False) -> None:
         super().__init__(message)
-        self.late = late
+        self.timed_out = late
 
 
 class JobProcess:
@@ -261,14 +261,14 @@ class JobProcess:
         self._command, self._environment = command, environment
         self._process: subprocess.Popen[bytes] | None = None
 
-    def run_job(self, job: object, within_s: float, is_stopped: Callable[[], bool]) -> JobResult:
+    def run_job(self, job: object, timeout_s: float, is_canceled: Callable[[], bool]) -> JobResult:
         """Give the program a job. The program is ended as soon as `is_stopped` says so.
 
         Raises:
             ProgramEndedError: it cannot be started, has ended, is late or stopped, or gives no such answer.
         """
         try:
-            line = self._send_and_receive(msgspec.json.encode(job), within_s, is_stopped)
+            line = self._send_and_receive(msgspec.json.encode(job), timeout_s, is_canceled)
             return msgspec.json.decode(line, type=JobResult)
         except (OSError, EOFError, RecursionError, msgspec.DecodeError) as exc:
             status = self.close()
@@ -276,7 +276,7 @@ class JobProcess:
                 f"{exc} (exit status {status})", late=isinstance(exc, TimeoutError)
             ) from exc
 
-    def _send_and_receive(self, line: bytes, within_s: float, is_stopped: Callable[[], bool]) -> bytearray:
+    def _send_and_receive(self, line: bytes, timeout_s: float, is_canceled: Callable[[], bool]) -> bytearray:
         if self._process is None or self._process.poll() is not None:
             self.close()
             self._process = subprocess.Popen(  # noqa: S603  # our own program
@@ -289,24 +289,24 @@ class JobProcess:
                 start_new_session=True,
             )
         process: Any = self._process
-        unsent, received, ends = memoryview(line + b"\n"), bytearray(), time.monotonic() + within_s
+        unsent, received, deadline = memoryview(line + b"\n"), bytearray(), time.monotonic() + timeout_s
         os.set_blocking(process.stdin.fileno(), False)
-        with selectors.DefaultSelector() as ready:
-            ready.register(process.stdout, selectors.EVENT_READ)
-            ready.register(process.stdin, selectors.EVENT_WRITE)
+        with selectors.DefaultSelector() as selector:
+            selector.register(process.stdout, selectors.EVENT_READ)
+            selector.register(process.stdin, selectors.EVENT_WRITE)
             while not received.endswith(b"\n"):
-                events = ready.select(LOOK_S)
-                if is_stopped():
+                events = selector.select(POLL_INTERVAL_S)
+                if is_canceled():
                     raise InterruptedError("the job was canceled")
-                if time.monotonic() >= ends:
+                if time.monotonic() >= deadline:
                     raise TimeoutError("the job timed out")
                 for key, _ in events:
                     if key.fileobj is process.stdin:
                         unsent = unsent[process.stdin.write(unsent) or 0 :]
                         if not unsent:
-                            ready.unregister(process.stdin)
-                    elif (part := os.read(key.fd, 1_048_576)) and len(received) < ANSWER_BYTES_MAX:
-                        received += part
+                            selector.unregister(process.stdin)
+                    elif (chunk := os.read(key.fd, 1_048_576)) and len(received) < RESULT_BYTES_MAX:
+                        received += chunk
                     else:
                         raise EOFError("the process exited without a result")
         return received

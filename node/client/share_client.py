@@ -21,7 +21,7 @@ from comity.node.client.share_schemas import (
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.file_ranges import FileRangeHeader, parse_file_range_response
 
-RANGE_S: Final = 570.0
+TRANSFER_WAIT_S: Final = 570.0
 """The time for a range on a slow link, or for the digest of a large file. The node notices a silent writer sooner."""
 
 
@@ -29,14 +29,14 @@ def list_shares(client: NodeClient) -> list[ShareState]:
     return client._get("/v1/shares", list[ShareState])
 
 
-def update_share(client: NodeClient, form: ShareRequest) -> list[ShareState]:
-    return client._post("/v1/shares", form, list[ShareState], RANGE_S)
+def update_share(client: NodeClient, request: ShareRequest) -> list[ShareState]:
+    return client._post("/v1/shares", request, list[ShareState], TRANSFER_WAIT_S)
 
 
 def upload_file_part(client: NodeClient, data: bytes, **query: str | int) -> bool:
     """Give the node a part of a new version's file. Returns whether it has kept the part."""
-    answer = client._request_bytes("POST", f"/v1/shared-files?{urlencode(query)}", data, RANGE_S)
-    return _decode_response(answer, FilePartResponse).kept
+    response = client._request_bytes("POST", f"/v1/shared-files?{urlencode(query)}", data, TRANSFER_WAIT_S)
+    return _decode_response(response, FilePartResponse).kept
 
 
 def list_partner_files(client: NodeClient, intent: str, asset: str) -> list[PartnerFile]:
@@ -45,9 +45,9 @@ def list_partner_files(client: NodeClient, intent: str, asset: str) -> list[Part
     )
 
 
-def fetch_file_range(client: NodeClient, form: FetchRangeRequest) -> tuple[FileRangeHeader, memoryview]:
-    answer = client._request_bytes("POST", "/v1/file-ranges", msgspec.json.encode(form), RANGE_S)
+def fetch_file_range(client: NodeClient, request: FetchRangeRequest) -> tuple[FileRangeHeader, memoryview]:
+    response = client._request_bytes("POST", "/v1/file-ranges", msgspec.json.encode(request), TRANSFER_WAIT_S)
     try:
-        return parse_file_range_response(answer, form.offset)
+        return parse_file_range_response(response, request.offset)
     except DecodeError as exc:
         raise InvalidResponseError(str(exc)) from exc

@@ -30,7 +30,7 @@ OutcomeName: TypeAlias = Literal["execute", "restrict", "defer", "refuse"]
 StepOutcome: TypeAlias = Literal["execute", "restrict", "defer", "refuse", "held", "ungoverned"]
 """`ungoverned`: no policy covers the step. `held`: too few members are connected; the node asks again by itself."""
 
-STARTED_TOGETHER_MAX: Final = 256
+ADDITIONAL_PARTITIONS_MAX: Final = 256
 """The number of further partitions in one start. They take the node some tenths of a second."""
 SOURCE_FILES_MAX: Final = 20_000
 """The number of files in the sources of one step. Their paths and digests fill half of a request."""
@@ -162,35 +162,39 @@ class SourceManifest:
         """
         from comity.protocol.decision_inputs.code_reviews import compute_source_digest, hash_file_list
 
-        wanted = {name: self.assets[name] for name in assets if self.assets.get(name)}
-        used = {at for positions in wanted.values() for at in positions}
-        if not all(0 <= at < len(self.lists) for at in used):
+        indexes_by_asset = {name: self.assets[name] for name in assets if self.assets.get(name)}
+        used = {index for positions in indexes_by_asset.values() for index in positions}
+        if not all(0 <= index < len(self.lists) for index in used):
             raise RequestRefusedError(
                 "form_invalid",
                 "An asset in the request field `sources` refers to a file list that does not exist in the"
                 " request.",
                 422,
             )
-        if sum(len(self.lists[at]) for at in used) > SOURCE_FILES_MAX:
+        if sum(len(self.lists[index]) for index in used) > SOURCE_FILES_MAX:
             raise RequestRefusedError(
                 "form_invalid", f"`sources` can contain at most {SOURCE_FILES_MAX} files.", 422
             )
-        listed = {
-            at: hash_file_list(
-                {path: parse_hex_id(digest, "sources") for path, digest in self.lists[at].items()}
+        list_digests = {
+            index: hash_file_list(
+                {path: parse_hex_id(digest, "sources") for path, digest in self.lists[index].items()}
             )
-            for at in used
+            for index in used
         }
         return {
-            name: compute_source_digest(listed[at] for at in positions) for name, positions in wanted.items()
+            name: compute_source_digest(list_digests[index] for index in positions)
+            for name, positions in indexes_by_asset.items()
         }
 
     def select_assets(self, assets: Iterable[str]) -> SourceManifest:
         """The form for some of its assets."""
-        wanted = {name: self.assets[name] for name in assets if name in self.assets}
-        moved = {at: new for new, at in enumerate(sorted({at for old in wanted.values() for at in old}))}
-        positions = {name: [moved[at] for at in old] for name, old in wanted.items()}
-        return SourceManifest([self.lists[at] for at in moved], positions)
+        indexes_by_asset = {name: self.assets[name] for name in assets if name in self.assets}
+        new_indexes = {
+            index: new
+            for new, index in enumerate(sorted({index for old in indexes_by_asset.values() for index in old}))
+        }
+        positions = {name: [new_indexes[index] for index in old] for name, old in indexes_by_asset.items()}
+        return SourceManifest([self.lists[index] for index in new_indexes], positions)
 
     # Aliases for the names in earlier releases.
     digests = compute_digests
@@ -310,16 +314,16 @@ class PermittedOutput:
             return filter_listed_columns(names, self.columns)
         if self.withheld_keys:
             return drop_withheld_columns(names, bytes.fromhex(self.withheld_keys), self.exempt)
-        listed = set(self.columns)
-        takes_any = self.all_columns or (self.export is not None and self.export.kind == "any")
-        return [name for name in names if name in listed or (takes_any and not listed)]
+        permitted = set(self.columns)
+        allows_any = self.all_columns or (self.export is not None and self.export.kind == "any")
+        return [name for name in names if name in permitted or (allows_any and not permitted)]
 
     def find_columns_to_profile(self, names: list[str]) -> list[str]:
         """The columns of an export that nobody has decided on, and whose shape the node lacks."""
         if self.export is None or self.export.kind == "any":
             return []
-        kept = self.columns if self.has_allowlist else []
-        known = set(filter_listed_columns(names, (*kept, *self.export.withhold, *self.export.noted)))
+        allowlist = self.columns if self.has_allowlist else []
+        known = set(filter_listed_columns(names, (*allowlist, *self.export.withhold, *self.export.noted)))
         return [name for name in names if name not in known]
 
     # Aliases for the names in earlier releases.
@@ -396,7 +400,7 @@ class StepResponse:
     previous version.
     """
     records_unbound: bool = False
-    """Whether the node can record versions without a content hash (see `ActuationForm`)."""
+    """Whether the node can record versions without a content hash (see `MaterializationRequest`)."""
     attest: bool = False
     """Whether the step should submit new evidence, because it is waiting and a rule checks freshness."""
     holds_sources: bool = False
@@ -431,7 +435,7 @@ class StepResponse:
         return [
             *self.declined_approvals,
             *self.needs,
-            *(term for term in self.causes if term.code in _VOUCHER_LACKS),
+            *(cause for cause in self.causes if cause.code in _MISSING_VOUCHER_CODES),
         ]
 
     @property
@@ -444,7 +448,7 @@ class StepResponse:
     waits_for = waiting_reasons
 
 
-_VOUCHER_LACKS = frozenset(
+_MISSING_VOUCHER_CODES = frozenset(
     {
         "input_not_vouched",
         "voucher_missing",
@@ -461,7 +465,7 @@ class StartRequest:
     """A request to start work on an output. The node responds once the start record is on disk.
 
     `run` is the orchestrator's ID for the run that does the work, and defaults to the intent's run. `resumes` is the
-    same as in `StepForm`.
+    same as in `StepRequest`.
     """
 
     intent: str
@@ -474,7 +478,7 @@ class StartRequest:
     result yet, it is returned.
     """
     also: list[str] = field(default_factory=list[str])
-    """Additional partitions of the asset to start together with this one, up to `STARTED_TOGETHER_MAX`."""
+    """Additional partitions of the asset to start together with this one, up to `ADDITIONAL_PARTITIONS_MAX`."""
     copies: bool = False
     """Whether the output is written to a store from which only Comity copies data to partners."""
     recipient: Recipient | None = None
@@ -520,7 +524,7 @@ class ReadRequest:
     """The version's environment, if `intent` is empty. Defaults to the environment of runs that specify no credential.
     """
     knows_salts: bool = False
-    """Set by `NodeClient.read`. Older clients cannot verify a salted version and receive an error that explains this.
+    """Set by `NodeClient.verify_input`. Older clients cannot verify a salted version and receive an error that explains this.
     """
     fetched: bool = False
     """Whether the data is a file fetched from the writer's node."""
@@ -591,7 +595,7 @@ class MaterializationRequest:
     docs/spec/execution.md.
     """
     also: list[MaterializationRequest] = field(default_factory=list["MaterializationRequest"])
-    """Additional versions of the asset to record with this one, up to `STARTED_TOGETHER_MAX`."""
+    """Additional versions of the asset to record with this one, up to `ADDITIONAL_PARTITIONS_MAX`."""
     dataset: DatasetLocation | None = None
     """The version's location, for OpenLineage. It is stored only on this node and is not included in any record."""
     subjects: str = ""
@@ -791,7 +795,7 @@ class ExplainResponse:
     weights: list[AssetWeight] = field(default_factory=list[AssetWeight])
     """One entry for each asset that would be materialized."""
     way_reason: str = ""
-    """Why the node would choose this execution mode, as in `StepAnswer`."""
+    """Why the node would choose this execution mode, as in `StepResponse`."""
     inputs_supposed: list[str] = field(default_factory=list[str])
     """The fully qualified IDs of the inputs that are not materialized yet and that the node assumed to exist."""
     warnings: list[str] = field(default_factory=list[str])
@@ -872,3 +876,4 @@ WayTried = ExecutionModePrediction
 WithdrawalAnswer = WithdrawalResponse
 WithdrawalForm = WithdrawalRequest
 WithheldForm = WithheldData
+STARTED_TOGETHER_MAX = ADDITIONAL_PARTITIONS_MAX

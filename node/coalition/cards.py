@@ -14,18 +14,18 @@ from typing import Annotated, Final
 
 from comity.attestation.authority.signing import find_holder_key_problem, find_key_problem
 from comity.node.coalition.coalition_file import MemberEntry, NodeEntry
-from comity.node.coalition.connectivity import ADD_ADDRESS, check_connectivity
+from comity.node.coalition.connectivity import ADD_ADDRESS_COMMAND, check_connectivity
 from comity.node.coalition.warnings import FileWarning, build_file_warning
-from comity.node.node_dir.address import ADDRESSES, parse_dial_addresses
-from comity.node.node_dir.private_files import PUBLIC, read_toml, write_file
+from comity.node.node_dir.address import ADDRESS_LIST_FORMAT, parse_dial_addresses
+from comity.node.node_dir.private_files import WORLD_READABLE, read_toml, write_file
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import NAMESPACES_PER_MEMBER_MAX
 from comity.protocol.serialization.identifiers import MemberId, SpiffeId, get_member_id
 from comity.protocol.serialization.toml_document import CARD, TomlDocument, TomlFormat, parse_toml
 from comity.protocol.serialization.toml_values import (
-    DIGEST,
-    KEY,
+    DIGEST_DESCRIPTION,
+    KEY_DESCRIPTION,
     format_toml_value,
     parse_hex_digest,
     parse_public_key,
@@ -33,11 +33,11 @@ from comity.protocol.serialization.toml_values import (
 
 CARD_BYTES_MAX: Final = 16_384
 """A few keys and addresses."""
-_HEADING: Final = """\
+_FILE_HEADER: Final = """\
 # The public card that identifies a Comity node. It contains no secrets. Send it to whoever drafts the coalition.
 # To change the addresses, run `comity node start --address HOST:PORT`.
 """
-_KEY: Final = TomlFormat(f"a supported public key: {KEY}", parse_public_key)
+_KEY: Final = TomlFormat(f"a supported public key: {KEY_DESCRIPTION}", parse_public_key)
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,8 +57,8 @@ class Card:
     organization_key: Annotated[PublicKey, _KEY]
     node: Annotated[SpiffeId, TomlFormat("a SPIFFE ID in the member's domain")]
     node_key: Annotated[PublicKey, _KEY]
-    transport_key: Annotated[bytes, TomlFormat(DIGEST, parse_hex_digest)]
-    addresses: Annotated[tuple[str, ...], TomlFormat(ADDRESSES, parse_dial_addresses)]
+    transport_key: Annotated[bytes, TomlFormat(DIGEST_DESCRIPTION, parse_hex_digest)]
+    addresses: Annotated[tuple[str, ...], TomlFormat(ADDRESS_LIST_FORMAT, parse_dial_addresses)]
 
     def to_member_entry(self) -> MemberEntry:
         node = NodeEntry(self.node, self.node_key, self.transport_key, self.addresses)
@@ -68,12 +68,12 @@ class Card:
 def format_card(card: Card) -> str:
     """The text of a card, from which `read_card` reads the same."""
     lines = (f"{field.name} = {format_toml_value(getattr(card, field.name))}\n" for field in fields(card))
-    return f"{_HEADING}\n{''.join(lines)}"
+    return f"{_FILE_HEADER}\n{''.join(lines)}"
 
 
 def write_card(path: Path, card: Card) -> None:
     """Raises: ConfigError: it cannot be written."""
-    write_file(path, format_card(card).encode(), mode=PUBLIC)
+    write_file(path, format_card(card).encode(), mode=WORLD_READABLE)
 
 
 def read_card(path: Path) -> Card:
@@ -107,22 +107,24 @@ def check_card_addresses(cards: Sequence[Card], members: Sequence[MemberEntry] =
     """Warnings about the addresses of nodes, each in the form of `comity policy lint`.
 
     Args:
-        members: the present members of the coalition that the cards are to enter. Then `epoch_warnings` of the
+        members: the present members of the coalition that the cards are to enter. Then `check_epoch_policies` of the
             draft says who cannot meet.
     """
     warnings: list[FileWarning] = []
-    taken = {address: node.node for entry in members for node in entry.nodes for address in node.addresses}
+    nodes_by_address = {
+        address: node.node for entry in members for node in entry.nodes for address in node.addresses
+    }
     for card in cards:
-        place = f"card of {card.member}"
+        location = f"card of {card.member}"
         for address in card.addresses:
-            if address in taken:
+            if address in nodes_by_address:
                 message = (
-                    f"{address} is also the address of {taken[address]}, so one of the two nodes can't be"
+                    f"{address} is also the address of {nodes_by_address[address]}, so one of the two nodes can't be"
                     " reached there"
                 )
-                hint = f"change the address of one node, or set it to `none`, with: {ADD_ADDRESS}"
-                warnings.append(build_file_warning(place, "card_address_taken", message, hint))
-            taken.setdefault(address, card.node)
+                hint = f"change the address of one node, or set it to `none`, with: {ADD_ADDRESS_COMMAND}"
+                warnings.append(build_file_warning(location, "card_address_taken", message, hint))
+            nodes_by_address.setdefault(address, card.node)
     return warnings + ([] if members else check_connectivity({card.member: card.addresses for card in cards}))
 
 

@@ -11,7 +11,9 @@ from comity.protocol.serialization.identifiers import are_patterns_overlapping
 from comity.protocol.serialization.name_escaping import split_asset_name
 
 
-def build_entry_condition(entry: AssetRule, earlier: Sequence[AssetRule], name: str, below: str = "") -> str:
+def build_entry_condition(
+    entry: AssetRule, earlier: Sequence[AssetRule], id_expression: str, prefix: str = ""
+) -> str:
     """The clauses of a rule for the assets of an entry, among those of its data class.
 
     The rule never misses such an asset. It can meet another asset only if a part of the pattern stands twice in that
@@ -23,37 +25,43 @@ def build_entry_condition(entry: AssetRule, earlier: Sequence[AssetRule], name: 
     """
     others = [other.pattern for other in earlier if is_class_within(other.data_class, entry.data_class)]
     # An agent's extract has the replaced values already. Row filters get a rule of their own for it.
-    others += [f"*/{EXTRACTS}/**"] if entry.pattern.endswith("**") and not below else []
+    others += [f"*/{EXTRACTS}/**"] if entry.pattern.endswith("**") and not prefix else []
     unless = (
-        f"\nunless {{ {_build_strict_match(below + other, name)} }}"
+        f"\nunless {{ {_build_strict_match(prefix + other, id_expression)} }}"
         for other in others
         if are_patterns_overlapping(other, entry.pattern)
     )
-    return f"when {{ {_build_inclusive_match(below + entry.pattern, name)} }}" + "".join(unless)
+    return f"when {{ {_build_inclusive_match(prefix + entry.pattern, id_expression)} }}" + "".join(unless)
 
 
-def _format_comparison(parts: Sequence[str], name: str) -> str:
+def _format_comparison(parts: Sequence[str], id_expression: str) -> str:
     text = "/".join(parts).replace("**", "*")
-    return f'{name} {"like" if "*" in text else "=="} "{text}"'
+    return f'{id_expression} {"like" if "*" in text else "=="} "{text}"'
 
 
-def _build_strict_match(pattern: str, name: str) -> str:
+def _build_strict_match(pattern: str, id_expression: str) -> str:
     """True only for assets of the pattern: no single star stands for two parts."""
     parts = split_asset_name(pattern)
     end = len(split_asset_name(pattern.rstrip("*/"))) - 1 if parts[-1] == "**" else len(parts)
-    longer = ([*parts[:place], "*", *parts[place:]] for place in range(end) if parts[place] == "*")
+    longer = ([*parts[:index], "*", *parts[index:]] for index in range(end) if parts[index] == "*")
     return " && ".join(
         dict.fromkeys(
-            [_format_comparison(parts, name), *(f"!({_format_comparison(other, name)})" for other in longer)]
+            [
+                _format_comparison(parts, id_expression),
+                *(f"!({_format_comparison(other, id_expression)})" for other in longer),
+            ]
         )
     )
 
 
-def _build_inclusive_match(pattern: str, name: str) -> str:
+def _build_inclusive_match(pattern: str, id_expression: str) -> str:
     """True for all assets of the pattern. Below `**`, its words can stand again."""
     parts = split_asset_name(pattern)
     if parts[-1] != "**" or "*" not in parts:
-        return _build_strict_match(pattern, name)
-    words = [part for part in parts[parts.index("*") : -1] if part != "*"]
-    twice = (f'{_format_comparison(parts, name)} && {name} like "*/{word}*/{word}/*"' for word in words[-1:])
-    return " || ".join([_build_strict_match(pattern, name), *twice])
+        return _build_strict_match(pattern, id_expression)
+    literals = [part for part in parts[parts.index("*") : -1] if part != "*"]
+    repeated = (
+        f'{_format_comparison(parts, id_expression)} && {id_expression} like "*/{literal}*/{literal}/*"'
+        for literal in literals[-1:]
+    )
+    return " || ".join([_build_strict_match(pattern, id_expression), *repeated])

@@ -30,8 +30,13 @@ import msgspec
 
 from comity.attestation.authority.signing import find_holder_key_problem, find_key_problem
 from comity.attestation.bundles.roots import Roots, build_roots
-from comity.node.node_dir.address import ADDRESSES, ADDRESSES_MAX, parse_dial_address, parse_dial_addresses
-from comity.node.node_dir.private_files import PUBLIC, read_file, write_file
+from comity.node.node_dir.address import (
+    ADDRESS_LIST_FORMAT,
+    ADDRESSES_MAX,
+    parse_dial_address,
+    parse_dial_addresses,
+)
+from comity.node.node_dir.private_files import WORLD_READABLE, read_file, write_file
 from comity.node.store.rows import get_coalition_id
 from comity.protocol.bodies.governance import Epoch, Member, NodeCertificate, PublicKey
 from comity.protocol.errors import ConfigError, DecodeError
@@ -58,9 +63,9 @@ from comity.protocol.serialization.toml_document import (
     parse_toml,
 )
 from comity.protocol.serialization.toml_values import (
-    DATE,
-    DIGEST,
-    KEY,
+    DATE_DESCRIPTION,
+    DIGEST_DESCRIPTION,
+    KEY_DESCRIPTION,
     format_toml_value,
     format_utc_timestamp,
     parse_hex_digest,
@@ -76,7 +81,7 @@ CANDIDATES_MAX: Final = 2 * MEMBERS_MAX
 NODES_MAX: Final = 64
 """Nodes of one member."""
 TRANSPORT_KEY_BYTES: Final = 32
-_HEADING: Final = """\
+_FILE_HEADER: Final = """\
 # A Comity coalition file. It contains no secrets. Send it to each organization that joins the coalition.
 # You can edit the addresses, but not the records, which are signed.
 """
@@ -103,9 +108,9 @@ class NodeEntry:
     """
 
     node: Annotated[SpiffeId, TomlFormat("a SPIFFE ID")]
-    key: Annotated[PublicKey, TomlFormat(KEY, parse_public_key)]
-    transport_key: Annotated[bytes, TomlFormat(DIGEST, parse_hex_digest)]
-    addresses: Annotated[tuple[str, ...], TomlFormat(ADDRESSES, parse_dial_addresses)]
+    key: Annotated[PublicKey, TomlFormat(KEY_DESCRIPTION, parse_public_key)]
+    transport_key: Annotated[bytes, TomlFormat(DIGEST_DESCRIPTION, parse_hex_digest)]
+    addresses: Annotated[tuple[str, ...], TomlFormat(ADDRESS_LIST_FORMAT, parse_dial_addresses)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +120,9 @@ class MemberEntry:
     id: Annotated[MemberId, TomlFormat("a lowercase domain name")]
     keys: Annotated[
         tuple[PublicKey, ...],
-        TomlFormat(f"a list of keys, each of which is {KEY}", _build_list_reader(parse_public_key)),
+        TomlFormat(
+            f"a list of keys, each of which is {KEY_DESCRIPTION}", _build_list_reader(parse_public_key)
+        ),
     ]
     namespaces: Annotated[tuple[MemberId, ...], TomlFormat("a list of lowercase domain names")]
     nodes: tuple[NodeEntry, ...] = ()
@@ -204,7 +211,7 @@ class CoalitionFile:
         return build_roots(self.epochs, last if number is None else number)
 
 
-_DIGEST: Final = Field(Annotated[bytes, TomlFormat(DIGEST, parse_hex_digest)])
+_DIGEST: Final = Field(Annotated[bytes, TomlFormat(DIGEST_DESCRIPTION, parse_hex_digest)])
 _RECORD: Final = "a base64-encoded signed record"
 _RECORDS: Final = Field(
     Annotated[
@@ -212,9 +219,9 @@ _RECORDS: Final = Field(
         TomlFormat(f"a list in which each item is {_RECORD}", _build_list_reader(_read_record)),
     ]
 )
-_FORM: Final = {
+_FILE_SCHEMA: Final = {
     "name": Field(Annotated[str, TomlFormat("text")], required=True),
-    "made": Field(Annotated[int, TomlFormat(DATE, to_unix_seconds)], required=True),
+    "made": Field(Annotated[int, TomlFormat(DATE_DESCRIPTION, to_unix_seconds)], required=True),
     "coalition": _DIGEST,
     "epoch_number": Field(Annotated[Natural, TomlFormat("an integer")]),
     "epoch": _DIGEST,
@@ -230,8 +237,8 @@ _FORM: Final = {
 
 def _iter_problems(file: CoalitionFile) -> Iterator[tuple[KeyPath, str]]:
     """Yield the problems of a file, each with the key where it is."""
-    for name, value, form in (("name", file.name, ShortText), ("made", file.made, Timestamp)):
-        if not matches_type(value, form):
+    for name, value, expected_type in (("name", file.name, ShortText), ("made", file.made, Timestamp)):
+        if not matches_type(value, expected_type):
             yield (name,), f"invalid value {value!r:.80}"
     try:
         yield from _iter_record_problems(file)
@@ -271,8 +278,8 @@ def _iter_member_problems(file: CoalitionFile) -> Iterator[tuple[KeyPath, str]]:
     entries = {entry.id: entry for entry in file.members}
     if len(entries) != len(file.members):
         ids = [entry.id for entry in file.members]
-        twice = next(name for name in ids if ids.count(name) > 1)
-        yield ("members", twice), f"{twice} is listed more than once"
+        duplicate = next(name for name in ids if ids.count(name) > 1)
+        yield ("members", duplicate), f"{duplicate} is listed more than once"
     if len(entries) > CANDIDATES_MAX:
         yield (
             ("members",),
@@ -305,9 +312,9 @@ def _iter_member_problems(file: CoalitionFile) -> Iterator[tuple[KeyPath, str]]:
 
 def _describe_unlisted_member(member_id: str, others: list[str]) -> tuple[KeyPath, str]:
     """`others` are the listed names that the epoch record lacks. One of them may be a misspelling of the member."""
-    near = difflib.get_close_matches(member_id, others, n=1)
-    if near:
-        return ("members", near[0]), f"{near[0]} is not in the epoch record; did you mean {member_id}?"
+    matches = difflib.get_close_matches(member_id, others, n=1)
+    if matches:
+        return ("members", matches[0]), f"{matches[0]} is not in the epoch record; did you mean {member_id}?"
     return ("members",), f"{member_id} is in the epoch record, but is missing from this list"
 
 
@@ -352,14 +359,14 @@ def _parse_coalition_file_cached(data: bytes, source: str) -> CoalitionFile:
 
 
 def parse_coalition_file(text: str | bytes, source: str = "coalition.toml") -> CoalitionFile:
-    """Raises: ConfigError: as `read_coalition`. The message names the text by `source`."""
+    """Raises: ConfigError: as `read_coalition_file`. The message names the text by `source`."""
     document = parse_toml(text, COALITION_BYTES_MAX, source)
     document.require_kind(COALITION)
-    values = document.read(_FORM)
+    values = document.read(_FILE_SCHEMA)
     members: tuple[MemberEntry, ...] = values.get("members", ())
     records: dict[str, tuple[SignedRecord, ...]] = values.get("records", {})
-    for kind, of_kind in records.items():
-        for record in of_kind:
+    for kind, kind_records in records.items():
+        for record in kind_records:
             if record.header.kind != kind:
                 raise document.build_error(
                     ("records", kind),
@@ -376,8 +383,10 @@ def parse_coalition_file(text: str | bytes, source: str = "coalition.toml") -> C
         )
     except InconsistentConfigError as exc:
         # The file has members by their position in the list, not by their id.
-        places = (("members", i) for i, entry in enumerate(members) if exc.key == ("members", entry.id))
-        raise document.build_error(next(places, exc.key), exc.problem) from exc
+        candidate_keys = (
+            ("members", i) for i, entry in enumerate(members) if exc.key == ("members", entry.id)
+        )
+        raise document.build_error(next(candidate_keys, exc.key), exc.problem) from exc
     _require_matching_ids(document, values, file)
     return file
 
@@ -385,12 +394,12 @@ def parse_coalition_file(text: str | bytes, source: str = "coalition.toml") -> C
 def _require_matching_ids(document: TomlDocument, values: Mapping[str, Any], file: CoalitionFile) -> None:
     """Check that the ids and the epoch number that the file states agree with its records."""
     newest = file.epochs[-1] if file.epochs else None
-    pins = {
+    expected_values = {
         "coalition": file.coalition,
         "epoch_number": newest.header.number if newest is not None else None,
         "epoch": newest.id if newest is not None else None,
     }
-    for name, expected in pins.items():
+    for name, expected in expected_values.items():
         if values.get(name) != expected:
             missing = (
                 "this key is missing; according to the epoch records in this file, its value should be"
@@ -404,8 +413,12 @@ def _require_matching_ids(document: TomlDocument, values: Mapping[str, Any], fil
 
 
 def format_coalition_file(file: CoalitionFile) -> str:
-    """The text of a `coalition.toml`, from which `parse_coalition` reads the same."""
-    lines = [_HEADING, f"name = {quote_toml_string(file.name)}", f"made = {format_utc_timestamp(file.made)}"]
+    """The text of a `coalition.toml`, from which `parse_coalition_file` reads the same."""
+    lines = [
+        _FILE_HEADER,
+        f"name = {quote_toml_string(file.name)}",
+        f"made = {format_utc_timestamp(file.made)}",
+    ]
     if file.coalition is not None:
         lines.append(f"coalition = {quote_toml_string(file.coalition.hex())}")
     if file.epochs:
@@ -450,7 +463,7 @@ def write_coalition_file(path: Path, file: CoalitionFile, *, replace: bool = Tru
             f"Can't write {path}: the file would be {len(data)} bytes, but the maximum is"
             f" {COALITION_BYTES_MAX}."
         )
-    write_file(path, data, mode=PUBLIC, replace=replace)
+    write_file(path, data, mode=WORLD_READABLE, replace=replace)
 
 
 def _format_fields(entry: MemberEntry | NodeEntry, *names: str) -> Iterator[str]:

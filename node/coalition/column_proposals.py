@@ -1,7 +1,7 @@
 """Proposes whether an export keeps or withholds each column, from its name and the shape of its values.
 
 A wrong `withhold` costs the reviewer one change, and a wrong `keep` lets data leave. So names count more widely here
-than in `personal_names`, whose guesses stop steps.
+than in `personal_column_names`, whose guesses stop steps.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from comity.node.client.column_schemas import LABELS_MAX, PERSONS, ColumnShape, describe_values
+from comity.node.client.column_schemas import LABELS_MAX, PERSON_NAMES, ColumnShape, describe_values
 from comity.node.coalition.personal_column_names import detect_personal_columns
 
 ROWS_MIN: Final = 50
@@ -24,30 +24,31 @@ _BIRTH_YEARS_MIN: Final = 25
 """The dates of birth of adults span more years than this, and the dates of a business seldom do."""
 
 _WORDS: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[^\W\d_A-Za-z]+")
-_SOMEBODY: Final = (
+_PERSON_NOUNS: Final = (
     "account|acct|agent|applicant|assignee|author|beneficiary|borrower|buyer|caller|candidate|cashier|citizen|clerk"
     "|client|contact|cust|customer|doctor|donor|driver|emp|employee|father|guardian|guest|holder|host|instructor"
     "|kunden?|manager|member|mother|nurse|owner|participant|passenger|patient|payee|payer|person|physician|player"
     "|recipient|rep|respondent|reviewer|salesperson|seller|sender|spouse|staff|student|subject|subscriber|teacher"
     "|tenant|user|visitor|voter|worker"
 )
-_THING: Final = (
+_NON_PERSON_NOUNS: Final = (
     "app|brand|campaign|category|channel|city|class|color|company|country|county|course|currency|day|department|dept"
     "|device|district|drug|event|group|item|job|language|method|metric|model|month|nation|plan|platform|product"
     "|program|project|region|role|segment|service|shop|site|stage|state|status|store|team|test|type|unit|ward"
 )
-_TEXT_NAMES: Final[Mapping[str, str]] = {
+_TEXT_COLUMN_PATTERNS: Final[Mapping[str, str]] = {
     "a person's name": (
-        rf"(?!.*(?:{_THING}) ?names?$).*(names?|naam|navn)|(.* )?(nom|nombre|nome|nm|first|last|given|initials|alias"
-        rf"|login|handle|signature|by|{_SOMEBODY})"
+        rf"(?!.*(?:{_NON_PERSON_NOUNS}) ?names?$).*(names?|naam|navn)|(.* )?(nom|nombre|nome|nm|first|last"
+        r"|given|initials|alias"
+        rf"|login|handle|signature|by|{_PERSON_NOUNS})"
     ),
     "contact details": r".*(mail|phone|mobile)|(.* )?(tel|cell|fax|twitter|linkedin|whatsapp)",
     "a postal address": r"(.* )?(\w*address|addr|adresse|street)( line)?",
     "free text": r"(.* )?(comments?|notes?|remarks?|message|memo|feedback)",
 }
 """The names of texts that are withheld even if they repeat, as first names do in a table of orders."""
-_VALUE_NAMES: Final[Mapping[str, str]] = {
-    "a person's ID": rf"(.* )?({_SOMEBODY}) ?(id|key|no|nr|num|number|code|ref|uuid)",
+_ANY_TYPE_COLUMN_PATTERNS: Final[Mapping[str, str]] = {
+    "a person's ID": rf"(.* )?({_PERSON_NOUNS}) ?(id|key|no|nr|num|number|code|ref|uuid)",
     "a key that identifies the row": r"(row |record )?(u?id|[ug]uid)|serial (no|number)",
     "a postal address": r"(.* )?(zip|post|postal) ?code|(.* )?(zip|plz)",
     "a date of birth": r"(.* )?(birth|born|bday|birthdate|dob|geboren)( (date|day|dt|at|on|year))?|.* of birth",
@@ -70,18 +71,18 @@ def propose_column_decisions(
     asset: str, shapes: Sequence[ColumnShape], personal: Collection[str]
 ) -> dict[str, ColumnProposal]:
     """A proposal for each column. `personal` has the columns with that class, in any letter case."""
-    classed = {name.casefold() for name in personal}
-    named = detect_personal_columns(asset, [shape.name for shape in shapes])
+    classified = {name.casefold() for name in personal}
+    personal_by_name = detect_personal_columns(asset, [shape.name for shape in shapes])
     proposals: dict[str, ColumnProposal] = {}
     for shape in shapes:
-        if shape.name.casefold() in classed:
+        if shape.name.casefold() in classified:
             proposals[shape.name] = ColumnProposal("withhold", "it is classified as personal")
         elif shape.contact:
             proposals[shape.name] = ColumnProposal(
                 "withhold", f"it contains {describe_values(shape.contact)}"
             )
-        elif what := named.get(shape.name) or _guess_content_from_name(shape):
-            proposals[shape.name] = ColumnProposal("withhold", f"its name suggests {what}")
+        elif content := personal_by_name.get(shape.name) or _guess_content_from_name(shape):
+            proposals[shape.name] = ColumnProposal("withhold", f"its name suggests {content}")
         else:
             proposals[shape.name] = _propose_from_values(shape)
     return proposals
@@ -91,8 +92,11 @@ def _guess_content_from_name(shape: ColumnShape) -> str:
     if _is_flag(shape):
         return ""
     words = " ".join(_WORDS.findall(shape.name)).lower()
-    names = [*_VALUE_NAMES.items(), *(_TEXT_NAMES.items() if shape.type in ("text", "other") else ())]
-    return next((what for what, pattern in names if re.fullmatch(pattern, words)), "")
+    names = [
+        *_ANY_TYPE_COLUMN_PATTERNS.items(),
+        *(_TEXT_COLUMN_PATTERNS.items() if shape.type in ("text", "other") else ()),
+    ]
+    return next((content for content, pattern in names if re.fullmatch(pattern, words)), "")
 
 
 def _is_flag(shape: ColumnShape) -> bool:
@@ -135,7 +139,10 @@ def _propose_for_text(shape: ColumnShape) -> ColumnProposal:
 def _is_non_person_label(shape: ColumnShape) -> bool:
     """Whether the name of a column explains why its values are words in capitals, as those of cities are."""
     words = " ".join(_WORDS.findall(shape.name)).lower()
-    return shape.resembles == PERSONS and re.fullmatch(rf"(.* )?({_THING})( ?name)?", words) is not None
+    return (
+        shape.resembles == PERSON_NAMES
+        and re.fullmatch(rf"(.* )?({_NON_PERSON_NOUNS})( ?name)?", words) is not None
+    )
 
 
 def _propose_for_integers(shape: ColumnShape) -> ColumnProposal:

@@ -15,7 +15,7 @@ from typing import Final
 from comity.node.coalition.warnings import FileWarning, build_file_warning
 from comity.node.node_dir.address import is_local
 
-ADD_ADDRESS: Final = "comity node start --address HOST:PORT"
+ADD_ADDRESS_COMMAND: Final = "comity node start --address HOST:PORT"
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,25 +27,33 @@ class MemberConnectivity:
         depends_on: the only member that can be dialled, if others meet through it; else empty.
     """
 
-    apart: tuple[tuple[str, str], ...] = ()
+    unreachable_pairs: tuple[tuple[str, str], ...] = ()
     depends_on: str = ""
 
     def describe_unreachable_pairs(self) -> str:
         """The pairs that cannot meet, in words."""
-        named = {member for pair in self.apart for member in pair}
-        if len(self.apart) == len(named) * (len(named) - 1) // 2:
-            return f"{join_member_names(named)} can't reach each other"
-        return "; ".join(f"{one} and {other} can't reach each other" for one, other in self.apart)
+        affected = {member for pair in self.unreachable_pairs for member in pair}
+        if len(self.unreachable_pairs) == len(affected) * (len(affected) - 1) // 2:
+            return f"{join_member_names(affected)} can't reach each other"
+        return "; ".join(f"{one} and {other} can't reach each other" for one, other in self.unreachable_pairs)
 
 
 def compute_connectivity(
-    members: AbstractSet[str], dialable: AbstractSet[str], earlier: AbstractSet[str] = frozenset()
+    members: AbstractSet[str],
+    dialable: AbstractSet[str],
+    without_relay_support: AbstractSet[str] = frozenset(),
 ) -> MemberConnectivity:
     """Derive who meets. `earlier` are the members that run a release which neither relays nor uses a relay."""
     dialable = dialable & members
     pairs = tuple(combinations(sorted(members - dialable), 2))
-    apart = tuple(pair for pair in pairs if dialable <= earlier or not earlier.isdisjoint(pair))
-    return MemberConnectivity(apart, min(dialable) if len(dialable) == 1 and apart != pairs else "")
+    unreachable = tuple(
+        pair
+        for pair in pairs
+        if dialable <= without_relay_support or not without_relay_support.isdisjoint(pair)
+    )
+    return MemberConnectivity(
+        unreachable, min(dialable) if len(dialable) == 1 and unreachable != pairs else ""
+    )
 
 
 def find_dialable_members(addresses: Mapping[str, Sequence[str]]) -> frozenset[str]:
@@ -55,24 +63,26 @@ def find_dialable_members(addresses: Mapping[str, Sequence[str]]) -> frozenset[s
 
 def check_connectivity(addresses: Mapping[str, Sequence[str]]) -> list[FileWarning]:
     """Warnings about a coalition, from the published addresses of each of its members."""
-    links = compute_connectivity(addresses.keys(), find_dialable_members(addresses))
-    if links.apart:
-        why = ", because no member has an address"
+    connectivity = compute_connectivity(addresses.keys(), find_dialable_members(addresses))
+    if connectivity.unreachable_pairs:
+        reason = ", because no member has an address"
         if any(addresses.values()):
-            why = (
-                f" across machines{why} other than a loopback address, which works only if all nodes run on"
+            reason = (
+                f" across machines{reason} other than a loopback address, which works only if all nodes run on"
                 " the same machine"
             )
-        hint = f"only one member needs an address that the others can reach; to set one, run: {ADD_ADDRESS}"
+        hint = f"only one member needs an address that the others can reach; to set one, run: {ADD_ADDRESS_COMMAND}"
         return [
-            build_file_warning("addresses", "cannot_meet", f"{links.describe_unreachable_pairs()}{why}", hint)
+            build_file_warning(
+                "addresses", "cannot_meet", f"{connectivity.describe_unreachable_pairs()}{reason}", hint
+            )
         ]
-    if links.depends_on:
+    if connectivity.depends_on:
         text = (
-            f"every decision depends on {links.depends_on}, because it is the only member with an address"
+            f"every decision depends on {connectivity.depends_on}, because it is the only member with an address"
             " and relays traffic between the others"
         )
-        hint = f"to add a second relay, have another member run: {ADD_ADDRESS}"
+        hint = f"to add a second relay, have another member run: {ADD_ADDRESS_COMMAND}"
         return [build_file_warning("addresses", "one_relay", text, hint)]
     return []
 

@@ -19,7 +19,7 @@ from comity.attestation.policy.releases import is_class_within
 from comity.attestation.policy.rules import parse_rules
 from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.cedar_patterns import build_entry_condition
-from comity.node.coalition.export_settings import BY_CLASS, has_allowlist
+from comity.node.coalition.export_settings import CLASS_PREFIX, has_allowlist
 from comity.node.coalition.policy_file_keys import AssetEntry, GeneralizationSpec, GroupEntry, ListEntry
 from comity.node.coalition.protections import (
     DROPPED,
@@ -42,10 +42,10 @@ from comity.protocol.decision_inputs.column_classes import (
 from comity.protocol.decision_inputs.extracts import EXTRACTS, build_extract_id
 from comity.protocol.decision_inputs.value_obligations import (
     COARSER,
-    CONDITIONS,
     FIXED,
     OWN,
     PSEUDONYM,
+    ROW_FILTERS,
     SHARED,
     escape_mask_text,
     expand_class_to_columns,
@@ -76,7 +76,7 @@ forbid(principal, action == Action::"include", resource in DataClass::"outgoing"
 when { resource.column_class == "personal" };
 """
 STANDARD_SENTENCES: Final = {"personal-stays": "Personal columns stay in the organization."}
-REPLACING: Final = {"mask": FIXED, "pseudonymize": PSEUDONYM, "generalize": COARSER}
+REPLACEMENT_SETTINGS: Final = {"mask": FIXED, "pseudonymize": PSEUDONYM, "generalize": COARSER}
 _VERBS: Final = {
     "drop": "drops",
     "mask": "masks",
@@ -86,11 +86,16 @@ _VERBS: Final = {
     "min_group": "removes small groups of",
     "min_count": "removes small counts in",
 }
-_TERMS_OF_RULE: Final = 8
-_OF_COMPILER: Final = ("never_satisfied", "comparison_constant", "name_unpublished", "columns_optional")
+_OBLIGATIONS_PER_RULE_MAX: Final = 8
+_SUPPRESSED_WARNINGS: Final = (
+    "never_satisfied",
+    "comparison_constant",
+    "name_unpublished",
+    "columns_optional",
+)
 """Warnings that would be about the generated conditions. The entry has its own warnings."""
 _HINTS: Final = {"persons_not_counted": 'add distinct = "COLUMN" to this setting'}
-_TOO_LARGE: Final = {
+_SIZE_ERROR_MESSAGES: Final = {
     "rule_too_long": (
         "too many earlier entries with the same data class overlap this entry. Use a different data class"
         " for it."
@@ -122,11 +127,11 @@ class EntrySetting:
 
     @property
     def columns(self) -> list[str]:
-        return [name for name in self.values if not name.startswith(BY_CLASS)]
+        return [name for name in self.values if not name.startswith(CLASS_PREFIX)]
 
     @property
     def classes(self) -> list[str]:
-        return [name.removeprefix(BY_CLASS) for name in self.values if name.startswith(BY_CLASS)]
+        return [name.removeprefix(CLASS_PREFIX) for name in self.values if name.startswith(CLASS_PREFIX)]
 
 
 @dataclass(slots=True)
@@ -140,67 +145,77 @@ class CompiledSettings:
     """
 
     document: TomlDocument
-    written: str
+    source_rules: str
     assets: tuple[AssetRule, ...] = ()
     rules: str = ""
     sentences: dict[str, str] = field(default_factory=dict[str, str])
-    by_start: dict[int, EntrySetting] = field(default_factory=dict[int, EntrySetting])
+    by_start_line: dict[int, EntrySetting] = field(default_factory=dict[int, EntrySetting])
     patterns: dict[str, str] = field(default_factory=dict[str, str])
     warnings: list[FileWarning] = field(default_factory=list[FileWarning])
 
     def __iter__(self) -> Iterator[EntrySetting]:
-        return iter({line.key: line for line in self.by_start.values()}.values())
+        return iter({setting.key: setting for setting in self.by_start_line.values()}.values())
 
     def _find_setting_for_problem(self, problem: LintProblem) -> EntrySetting | None:
-        is_of_all = problem.code == "text_too_long"
-        return self.by_start.get(
-            max((at for at in self.by_start if is_of_all or at <= problem.line), default=0)
+        applies_to_whole_policy = problem.code == "text_too_long"
+        return self.by_start_line.get(
+            max((at for at in self.by_start_line if applies_to_whole_policy or at <= problem.line), default=0)
         )
 
     def lint_generated_rules(self, policy: Policy) -> None:
         """Note the lint's warnings about the lines. Raises: ConfigError: it has found an error in one."""
-        problems = list(parse_rules(policy.rules).problems if self.by_start else ())
+        problems = list(parse_rules(policy.rules).problems if self.by_start_line else ())
         text, entries = policy.rules.split("\n"), policy.list_entries()
-        first = {line.position: at for at, line in reversed(self.by_start.items())}
+        first = {setting.position: at for at, setting in reversed(self.by_start_line.items())}
         # The lint takes time for each pair of a rule and an entry, and these rules have one entry.
         if not problems:
             for start, end in pairwise([*sorted(first.values()), len(text) + 1]):
                 rules = "\n" * (start - 1) + "\n".join(text[start - 1 : end - 1])
-                problems += _lint_entry_rules(rules, entries[self.by_start[start].position])
+                problems += _lint_entry_rules(rules, entries[self.by_start_line[start].position])
         for problem in problems:
-            if (line := self._find_setting_for_problem(problem)) is None:
+            if (setting := self._find_setting_for_problem(problem)) is None:
                 continue
             if problem.severity == "error":
-                raise self.document.build_error(line.key, _TOO_LARGE.get(problem.code, problem.message))
-            if problem.code in _OF_COMPILER:
+                raise self.document.build_error(
+                    setting.key, _SIZE_ERROR_MESSAGES.get(problem.code, problem.message)
+                )
+            if problem.code in _SUPPRESSED_WARNINGS:
                 continue
             hint = _HINTS.get(problem.code, problem.hint)
-            warning = build_key_warning(self.document, line.key, problem.code, problem.message, hint)
+            warning = build_key_warning(self.document, setting.key, problem.code, problem.message, hint)
             if warning not in self.warnings:
                 self.warnings.append(warning)
 
     def add_rule(
-        self, line: EntrySetting, entry: AssetRule, obliges: Sequence[str], more: str = "", below: str = ""
+        self,
+        setting: EntrySetting,
+        entry: AssetRule,
+        obliges: Sequence[str],
+        more: str = "",
+        name_prefix: str = "",
     ) -> None:
         """Add a rule on the entry that comes next. Without obligations it drops columns."""
         name = "-".join(
-            [line.verb, *re.findall("[a-z0-9_]+", AssetName.from_id(entry.pattern).path.lower())]
+            [setting.verb, *re.findall("[a-z0-9_]+", AssetName.from_id(entry.pattern).path.lower())]
         )[:58]
         ids = (f"{name}.{number}" if number > 1 else name for number in count(1))
-        rule = next(rule for rule in ids if rule not in self.sentences and f'"{rule}"' not in self.written)
-        place = f"{Path(self.document.source).name}:{self.document.find_key_line(line.key)}"
+        rule = next(
+            rule for rule in ids if rule not in self.sentences and f'"{rule}"' not in self.source_rules
+        )
+        location = f"{Path(self.document.source).name}:{self.document.find_key_line(setting.key)}"
         sentence = (
-            f"{place} {_VERBS[line.verb]} {format_truncated_list([*map(escape_column_name, line.values)])}."
+            f"{location} {_VERBS[setting.verb]}"
+            f" {format_truncated_list([*map(escape_column_name, setting.values)])}."
         )
         self.sentences[rule] = sentence.encode()[:NAME_BYTES_MAX].decode(errors="ignore")
         self.patterns[rule] = entry.pattern
-        self.by_start[(self.written + self.rules).count("\n") + 2] = line
+        self.by_start_line[(self.source_rules + self.rules).count("\n") + 2] = setting
         action, asset = ("materialize", "resource") if obliges else ("include", "resource.asset")
-        terms = f' @obliges("{"; ".join(obliges)}")' if obliges else ""
+        obligations = f' @obliges("{"; ".join(obliges)}")' if obliges else ""
         self.rules += (
-            f'\n@id("{rule}") @mode("restrict") @reason("{line.verb}"){terms}\n'
+            f'\n@id("{rule}") @mode("restrict") @reason("{setting.verb}"){obligations}\n'
             f'forbid(principal, action == Action::"{action}", resource in DataClass::"{entry.data_class}")\n'
-            f"{more}{build_entry_condition(entry, self.assets, f'{asset}.name', below)};\n"
+            f"{more}{build_entry_condition(entry, self.assets, f'{asset}.name', name_prefix)};\n"
         )
 
 
@@ -210,21 +225,21 @@ def _lint_entry_rules(rules: str, entry: AssetRule) -> tuple[LintProblem, ...]:
 
 
 def compile_entry_settings(
-    document: TomlDocument, entries: Sequence[AssetEntry], assets: Sequence[AssetRule], written: str
+    document: TomlDocument, entries: Sequence[AssetEntry], assets: Sequence[AssetRule], source_rules: str
 ) -> CompiledSettings:
     """Compile the lines of all entries. `assets` are the entries without their lines.
 
     Raises:
         ConfigError: naming the line and the cause.
     """
-    output = CompiledSettings(document, written)
+    output = CompiledSettings(document, source_rules)
     for position, (entry, asset) in enumerate(zip(entries, assets, strict=True)):
-        lines = [
+        settings = [
             EntrySetting(position, verb, _normalize_setting_values(value))
             for verb in _VERBS
             if (value := getattr(entry, verb))
         ]
-        output.assets += (_EntryCompiler(output, asset, lines).compile_entry() if lines else asset,)
+        output.assets += (_EntryCompiler(output, asset, settings).compile_entry() if settings else asset,)
     return output
 
 
@@ -236,49 +251,61 @@ def _normalize_setting_values(value: Mapping[str, Any] | tuple[str, ...] | Group
 
 class _EntryCompiler:
     def __init__(self, result: CompiledSettings, entry: AssetRule, lines: Sequence[EntrySetting]) -> None:
-        self._result, self._entry, self._lines, self._document = result, entry, lines, result.document
+        self._result, self._entry, self._settings, self._document = result, entry, lines, result.document
         classes = {column.column_class for column in entry.list_column_classes()}
         self._dropped = AssetProtections.from_rules(
-            result.written, entry, build_example_asset_ids(entry.pattern)[0], classes
+            result.source_rules, entry, build_example_asset_ids(entry.pattern)[0], classes
         ).dropped
         self._renamed: dict[str, str] = {}
 
     def compile_entry(self) -> AssetRule:
         self._validate_column_names()
-        replacing = [line for line in self._lines if line.verb in REPLACING]
-        for line in (line for line in self._lines if line.verb == "drop"):
-            self._compile_drop_setting(line)
-        for line in replacing:
-            self._exempt_columns_from_drop(line)
-            self._require_classes_unused(line, self._dropped.intersection(line.classes), of_lines=False)
+        replacing = [setting for setting in self._settings if setting.verb in REPLACEMENT_SETTINGS]
+        for setting in (setting for setting in self._settings if setting.verb == "drop"):
+            self._compile_drop_setting(setting)
+        for setting in replacing:
+            self._exempt_columns_from_drop(setting)
+            self._require_classes_unused(
+                setting, self._dropped.intersection(setting.classes), include_settings=False
+            )
         # No rule drops a class of this name. An export with a list lifts that rule instead.
-        renamed = (name for line in replacing for name in line.classes if not has_allowlist(self._entry))
+        renamed = (
+            name for setting in replacing for name in setting.classes if not has_allowlist(self._entry)
+        )
         self._renamed = {name: f"{name}_replaced" for name in renamed if name in self._dropped}
-        for line in (line for line in self._lines if line.verb != "drop"):
-            terms = list(self._iter_obligations(line))
+        for setting in (setting for setting in self._settings if setting.verb != "drop"):
+            obligations = list(self._iter_obligations(setting))
             # An agent may read a version that is older than a filter, or than its list.
-            places = ("",) if line.verb in REPLACING else ("", f"*/{EXTRACTS}/")
-            for below, first in product(places, range(0, len(terms), _TERMS_OF_RULE)):
-                self._result.add_rule(line, self._entry, terms[first : first + _TERMS_OF_RULE], below=below)
-        listed, named = (
+            name_prefixes = ("",) if setting.verb in REPLACEMENT_SETTINGS else ("", f"*/{EXTRACTS}/")
+            for name_prefix, first in product(
+                name_prefixes, range(0, len(obligations), _OBLIGATIONS_PER_RULE_MAX)
+            ):
+                self._result.add_rule(
+                    setting,
+                    self._entry,
+                    obligations[first : first + _OBLIGATIONS_PER_RULE_MAX],
+                    name_prefix=name_prefix,
+                )
+        listed, classified = (
             tuple(ColumnClass(c.name, self._renamed.get(c.column_class, c.column_class)) for c in columns)
             for columns in (self._entry.columns, dict.fromkeys(self._entry.column_classes))
         )
-        return replace(self._entry, columns=listed, column_classes=named)
+        return replace(self._entry, columns=listed, column_classes=classified)
 
     def _validate_column_names(self) -> None:
         verbs: dict[bytes, str] = {}
-        for line in self._lines:
-            for name in line.values:
-                if problem := _explain_invalid_name(name, line.verb):
-                    raise self._document.build_error(line.key, f"{name!r:.80} {problem}")
-                is_on_values = line.verb in ("drop", *REPLACING)
+        for setting in self._settings:
+            for name in setting.values:
+                if problem := _explain_invalid_name(name, setting.verb):
+                    raise self._document.build_error(setting.key, f"{name!r:.80} {problem}")
+                changes_values = setting.verb in ("drop", *REPLACEMENT_SETTINGS)
                 if (
-                    is_on_values
-                    and (other := verbs.setdefault(compute_column_key(name), line.verb)) != line.verb
+                    changes_values
+                    and (other := verbs.setdefault(compute_column_key(name), setting.verb)) != setting.verb
                 ):
                     raise self._document.build_error(
-                        line.key, f"{name!r:.80} is also listed in `{other}`. Remove it from one of the two."
+                        setting.key,
+                        f"{name!r:.80} is also listed in `{other}`. Remove it from one of the two.",
                     )
 
     def _assign_column_class(self, name: str, column_class: str) -> None:
@@ -291,25 +318,25 @@ class _EntryCompiler:
             if key in (compute_matching_keys(c.name) if is_wildcard else [compute_column_key(c.name)])
         }
         columns = tuple(ColumnClass(c.name, column_class) if c in listed else c for c in entry.columns)
-        named = [
+        classified = [
             c
             for c in entry.column_classes
             if (c.column_class, compute_policy_column_key(c.name)) != (PLAIN, key)
         ]
-        named += [] if listed and column_class == PLAIN else [ColumnClass(name, column_class)]
-        self._entry = replace(entry, columns=columns, column_classes=tuple(named))
+        classified += [] if listed and column_class == PLAIN else [ColumnClass(name, column_class)]
+        self._entry = replace(entry, columns=columns, column_classes=tuple(classified))
 
-    def _compile_drop_setting(self, line: EntrySetting) -> None:
-        for name in line.columns:
+    def _compile_drop_setting(self, setting: EntrySetting) -> None:
+        for name in setting.columns:
             self._assign_column_class(escape_column_name(name), DROPPED)
-        classes = [*([DROPPED] if line.columns else []), *line.classes]
+        classes = [*([DROPPED] if setting.columns else []), *setting.classes]
         self._dropped.update(classes)
         tests = " || ".join(f'resource.column_class == "{name}"' for name in classes)
-        self._result.add_rule(line, self._entry, (), f"when {{ {tests} }}\n")
+        self._result.add_rule(setting, self._entry, (), f"when {{ {tests} }}\n")
 
-    def _exempt_columns_from_drop(self, line: EntrySetting) -> None:
+    def _exempt_columns_from_drop(self, setting: EntrySetting) -> None:
         """Take from the replaced columns the classes for which the entry would drop them."""
-        for name in map(escape_column_name, line.columns if self._dropped else ()):
+        for name in map(escape_column_name, setting.columns if self._dropped else ()):
             listed = (
                 column.name
                 for column in self._entry.columns
@@ -317,20 +344,27 @@ class _EntryCompiler:
             )
             classes = get_column_classes(self._entry, next(listed, name))
             if classes <= self._dropped:
-                self._require_classes_unused(line, classes, of_lines=True)
+                self._require_classes_unused(setting, classes, include_settings=True)
                 self._assign_column_class(name, PLAIN)
             elif classes & self._dropped and not has_allowlist(self._entry):
                 text = (
                     f"column {name} has several classes ({', '.join(sorted(classes))}), and this setting"
                     " would remove all of them. Assign only one class to the column."
                 )
-                raise self._document.build_error(line.key, text)
+                raise self._document.build_error(setting.key, text)
 
-    def _require_classes_unused(self, line: EntrySetting, classes: set[str], *, of_lines: bool) -> None:
+    def _require_classes_unused(
+        self, setting: EntrySetting, classes: set[str], *, include_settings: bool
+    ) -> None:
         """Refuse to take a class away by which a filter, or a rule with a condition, finds its columns."""
-        filters = re.findall(rf"(?:{'|'.join(CONDITIONS)}) *\([^)]*\bclass *= *(\w+)", self._result.written)
+        filters = re.findall(
+            rf"(?:{'|'.join(ROW_FILTERS)}) *\([^)]*\bclass *= *(\w+)", self._result.source_rules
+        )
         filters += (
-            name for other in self._lines if of_lines and other.verb in CONDITIONS for name in other.classes
+            name
+            for other in self._settings
+            if include_settings and other.verb in ROW_FILTERS
+            for name in other.classes
         )
         if needed := classes.intersection(filters):
             text = (
@@ -338,10 +372,10 @@ class _EntryCompiler:
                 " to find its columns"
             )
             raise self._document.build_error(
-                line.key, f"{text}. List the columns by name in the filter instead."
+                setting.key, f"{text}. List the columns by name in the filter instead."
             )
         # A mask leaves no value to protect.
-        if line.verb == "mask":
+        if setting.verb == "mask":
             return
         for name in sorted(classes):
             if rule := min(self._find_conditional_rules(name), default=""):
@@ -349,89 +383,105 @@ class _EntryCompiler:
                     f"this setting removes class {name} from a column, so rule {rule} would no longer apply"
                     " to that column"
                 )
-                cure = (
+                fix = (
                     "If this is intended, list the column by name both here and in column_classes = { plain"
                     ' = ["COLUMN"] }'
                 )
-                raise self._document.build_error(line.key, f"{text}. {cure}")
+                raise self._document.build_error(setting.key, f"{text}. {fix}")
 
     def _find_conditional_rules(self, column_class: str) -> set[str]:
         """The written rules that withhold a class from only some uses of the entry's assets, such as an agent's."""
         asset = build_example_asset_ids(self._entry.pattern)[0]
-        written, read = (
-            AssetProtections.from_rules(self._result.written, self._entry, name, [column_class])
+        on_write, on_read = (
+            AssetProtections.from_rules(self._result.source_rules, self._entry, name, [column_class])
             for name in (asset, build_extract_id(get_member_id(asset), asset))
         )
-        always = written.rules_on[column_class].difference(written.conditional.values())
+        always = on_write.rules_by_class[column_class].difference(on_write.conditional.values())
         return {
-            rule for use in (written, read) for rule in use.rules_on[column_class] - use.rules_on[""]
+            rule
+            for use in (on_write, on_read)
+            for rule in use.rules_by_class[column_class] - use.rules_by_class[""]
         } - always
 
-    def _iter_obligations(self, line: EntrySetting) -> Iterator[str]:
-        if line.verb == "min_group":
-            group, names = next(iter(line.values.values())), list(map(escape_column_for_rule, line.columns))
+    def _iter_obligations(self, setting: EntrySetting) -> Iterator[str]:
+        if setting.verb == "min_group":
+            group, names = (
+                next(iter(setting.values.values())),
+                list(map(escape_column_for_rule, setting.columns)),
+            )
             joined = "|".join(name.replace("|", "_x007C_") for name in names)
             by = {"columns": joined} if names[1:] else {"column": names[0]}
             distinct = {"distinct": escape_column_for_rule(group.distinct)} if group.distinct else {}
             yield _format_obligation("min_group_rows", {**by, "rows": group.size, **distinct})
             return
-        for value in dict.fromkeys(line.values.values()):
-            alike = EntrySetting(
-                line.position, line.verb, {name: own for name, own in line.values.items() if own == value}
+        for value in dict.fromkeys(setting.values.values()):
+            same_value_setting = EntrySetting(
+                setting.position,
+                setting.verb,
+                {
+                    name: column_value
+                    for name, column_value in setting.values.items()
+                    if column_value == value
+                },
             )
-            code, manner = REPLACING.get(line.verb, line.verb), self._build_obligation_parameters(line, value)
+            code, options = (
+                REPLACEMENT_SETTINGS.get(setting.verb, setting.verb),
+                self._build_obligation_parameters(setting, value),
+            )
             yield from (
-                _format_obligation(code, {"class": self._renamed.get(name, name), **manner})
-                for name in alike.classes
+                _format_obligation(code, {"class": self._renamed.get(name, name), **options})
+                for name in same_value_setting.classes
             )
-            if line.verb in REPLACING:
+            if setting.verb in REPLACEMENT_SETTINGS:
                 yield from (
                     _format_obligation(code, parameters)
-                    for parameters in expand_class_to_columns(manner, alike.columns)
+                    for parameters in expand_class_to_columns(options, same_value_setting.columns)
                 )
             else:
                 yield from (
-                    _format_obligation(code, {"column": escape_column_for_rule(name), **manner})
-                    for name in alike.columns
+                    _format_obligation(code, {"column": escape_column_for_rule(name), **options})
+                    for name in same_value_setting.columns
                 )
 
     def _build_obligation_parameters(
-        self, line: EntrySetting, value: str | int | GeneralizationSpec | ListEntry | None
+        self, setting: EntrySetting, value: str | int | GeneralizationSpec | ListEntry | None
     ) -> dict[str, Parameter]:
         """The parameters of an obligation that do not name columns."""
-        if value is None or (value == "" and line.verb == "mask"):
+        if value is None or (value == "" and setting.verb == "mask"):
             return {}
-        if line.verb in ("mask", "min_count") and isinstance(value, int):
-            return {"value" if line.verb == "mask" else "least": value}
-        if line.verb == "mask":
+        if setting.verb in ("mask", "min_count") and isinstance(value, int):
+            return {"value" if setting.verb == "mask" else "least": value}
+        if setting.verb == "mask":
             # Coalitions of earlier editions know only `value`.
             is_word = re.fullmatch(r"[A-Za-z*#?][\w*#?@./-]*", str(value), re.ASCII)
             return {"value": str(value)} if is_word else {"text": escape_mask_text(str(value))}
-        if line.verb in REPLACING and isinstance(value, str):
-            name, choices = ("to", ("year", "month")) if line.verb == "generalize" else ("key", (OWN, SHARED))
+        if setting.verb in REPLACEMENT_SETTINGS and isinstance(value, str):
+            name, choices = (
+                ("to", ("year", "month")) if setting.verb == "generalize" else ("key", (OWN, SHARED))
+            )
             if value not in choices:
-                raise self._document.build_unknown_value_error(line.key, "choice", value, choices)
+                raise self._document.build_unknown_value_error(setting.key, "choice", value, choices)
             return {name: value}
         fields = msgspec.to_builtins(ListEntry(value) if isinstance(value, str) else value)
-        manner = {name: part for name, part in fields.items() if part is not None}
-        if "list" in manner:
-            manner["list"] = escape_asset_name(manner["list"])
-            if not matches_type(f"a.invalid/{manner['list']}", AssetId):
+        options = {name: part for name, part in fields.items() if part is not None}
+        if "list" in options:
+            options["list"] = escape_asset_name(options["list"])
+            if not matches_type(f"a.invalid/{options['list']}", AssetId):
                 raise self._document.build_error(
-                    line.key, f"{fields['list']!r:.80} is not a valid asset name"
+                    setting.key, f"{fields['list']!r:.80} is not a valid asset name"
                 )
-        elif len(manner) != 1:
+        elif len(options) != 1:
             raise self._document.build_error(
-                line.key, "specify exactly one of `first` or `step` for each column"
+                setting.key, "specify exactly one of `first` or `step` for each column"
             )
-        return manner
+        return options
 
 
 def _explain_invalid_name(name: str, verb: str) -> str:
-    if name.startswith(BY_CLASS):
+    if name.startswith(CLASS_PREFIX):
         if verb.startswith("min_"):
             return "is a class, but this setting accepts only column names"
-        is_class = matches_type(name.removeprefix(BY_CLASS), Code)
+        is_class = matches_type(name.removeprefix(CLASS_PREFIX), Code)
         return "" if is_class else "is not a valid class reference. Use the form class:personal."
     if verb != "drop":
         return (
@@ -452,6 +502,6 @@ def _format_obligation(code: str, parameters: Mapping[str, Parameter]) -> str:
     def escape_value(value: Parameter) -> str:
         if isinstance(value, int):
             return str(value)
-        return re.sub(r'^[0-9-](?=[0-9]*$)|["\\]', lambda sign: f"_x{ord(sign[0]):04X}_", value)
+        return re.sub(r'^[0-9-](?=[0-9]*$)|["\\]', lambda match: f"_x{ord(match[0]):04X}_", value)
 
     return f"{code}({', '.join(f'{name}={escape_value(value)}' for name, value in parameters.items())})"

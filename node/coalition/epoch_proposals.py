@@ -41,43 +41,45 @@ if TYPE_CHECKING:
     from comity.node.client.governance_responses import EpochProposal, ProposedChange
 
 
-PARTS_NAMED_MAX: Final = 3
+PARTS_LISTED_MAX: Final = 3
 """Changed parts of the policies that a proposal names."""
-_BALLOTS: Final = {
+_BALLOT_CHANGE_MESSAGES: Final = {
     True: "future changes need signatures from a quorum instead of from all members",
     False: "future changes need signatures from all members instead of from a quorum",
 }
 
 
-def propose_epoch(core: CoalitionCore, form: ProposalRequest) -> EpochProposal:
+def propose_epoch(core: CoalitionCore, request: ProposalRequest) -> EpochProposal:
     """Take a draft with its signatures, and pass it on to the other members.
 
     Raises:
         Refused: it could not follow the newest epoch, or somebody else than its author says until when it is proposed,
             or the reason is not a code.
     """
-    _require_reason_code(form.reason)
-    draft, *others = (_decode_base64_record(text) for text in (form.draft, *form.records))
-    members, own = core.holdings.epoch.members, core.identity.member
-    if (form.until or form.reason) and draft.header.member != own:
+    _require_reason_code(request.reason)
+    draft, *others = (_decode_base64_record(text) for text in (request.draft, *request.records))
+    members, own_member = core.record_set.epoch.members, core.identity.member
+    if (request.until or request.reason) and draft.header.member != own_member:
         raise RequestRefusedError(
             "proposal_foreign",
             f"Only the node of {draft.header.member}, which created this draft, can set its deadline or"
             " reason.",
             409,
         )
-    ends = core.clock.now() + SIGNING_S_MAX
-    if form.until and not core.clock.now() < form.until <= ends:
+    latest_deadline = core.clock.now() + SIGNING_S_MAX
+    if request.until and not core.clock.now() < request.until <= latest_deadline:
         raise RequestRefusedError("form_invalid", "until: must be a time within the next 30 days", 422)
     try:
-        core.choosing.add_draft(draft, [r for r in others if r.header.member not in members], offer=True)
+        core.epoch_chooser.add_draft(
+            draft, [r for r in others if r.header.member not in members], broadcast=True
+        )
     except (VerificationError, DecodeError) as exc:
         raise RequestRefusedError("epoch_refused", str(exc), 422) from exc
-    known = [r for r in others if r.header.member in members and core.holdings.get(r.id) is None]
-    core.publish(r for r in known if r.header.member == own)
-    core.publish((r for r in known if r.header.member != own), own=False)
-    if form.until or form.reason:
-        _publish_comment(core, draft.id, PROPOSED, {UNTIL: form.until, REASON: form.reason})
+    new_records = [r for r in others if r.header.member in members and core.record_set.get(r.id) is None]
+    core.publish(r for r in new_records if r.header.member == own_member)
+    core.publish((r for r in new_records if r.header.member != own_member), own=False)
+    if request.until or request.reason:
+        _publish_comment(core, draft.id, PROPOSED, {UNTIL: request.until, REASON: request.reason})
     return summarize_proposal(core, _get_open_draft(core, draft.id))
 
 
@@ -97,40 +99,47 @@ def withdraw_or_decline_proposal(core: CoalitionCore, draft: bytes, reason: str)
 def list_proposals(core: CoalitionCore) -> list[EpochProposal]:
     """All proposals of the next epoch, the oldest first."""
     return [
-        summarize_proposal(core, draft) for draft in sorted(core.choosing.drafts, key=lambda d: d.started)
+        summarize_proposal(core, draft)
+        for draft in sorted(core.epoch_chooser.drafts, key=lambda d: d.started)
     ]
 
 
 def summarize_proposal(core: CoalitionCore, draft: EpochDraft) -> EpochProposal:
     """A proposal, with who has signed it, and who has declined."""
-    newest, news = core.holdings.newest_epoch, read_proposal(core.holdings, draft.verified)
-    body, own = draft.verified.body, core.identity.member
+    newest, status = core.record_set.newest_epoch, read_proposal(core.record_set, draft.verified)
+    body, own_member = draft.verified.body, core.identity.member
     signed = list_signing_members(draft.record, newest.body, body)
     missing = list_pending_signers(newest.body, body, draft.record)
-    over = news.withdrawn or core.clock.now() >= news.until
+    is_over = status.withdrawn or core.clock.now() >= status.until
     return {
         "epoch": draft.record.header.number,
         "draft": draft.record.id.hex(),
         "member": draft.verified.member,
         "drafted": draft.started,
-        "until": news.until,
-        "reason": news.reason,
-        "state": "withdrawn" if news.withdrawn else "ended" if over else "signing" if missing else "ballot",
+        "until": status.until,
+        "reason": status.reason,
+        "state": "withdrawn"
+        if status.withdrawn
+        else "ended"
+        if is_over
+        else "signing"
+        if missing
+        else "ballot",
         "signed": signed,
         "missing": list(missing),
         "needed": newest.quorum if newest.has_ballots else len(newest.members),
-        "awaited": [] if missing or over else _list_awaited_members(newest, core.holdings.ballots),
-        "declined": dict(sorted(news.declined.items())),
+        "awaited": [] if missing or is_over else _list_awaited_members(newest, core.record_set.ballots),
+        "declined": dict(sorted(status.declined.items())),
         "changes": _summarize_epoch_changes(core, newest.body, body),
-        "yours": not over and own not in signed and own not in news.declined,
+        "yours": not is_over and own_member not in signed and own_member not in status.declined,
     }
 
 
 def _list_awaited_members(newest: EpochState, ballots: BallotTracker) -> list[str]:
     """The members that have taken no part in ballots yet, if the others have begun one and are too few."""
-    silent = [member for member in newest.members if ballots.get_member_state(member).last < 0]
-    taking_part = len(newest.members) - len(silent)
-    return silent if 0 < taking_part < newest.quorum else []
+    absent = [member for member in newest.members if ballots.get_member_state(member).last < 0]
+    taking_part = len(newest.members) - len(absent)
+    return absent if 0 < taking_part < newest.quorum else []
 
 
 def _describe_policy_changes(core: CoalitionCore, before: Epoch, after: Epoch) -> str:
@@ -139,22 +148,22 @@ def _describe_policy_changes(core: CoalitionCore, before: Epoch, after: Epoch) -
     if old is None or new is None:
         return ""
     changed = sorted(name for name in old.keys() | new.keys() if old.get(name) != new.get(name))
-    more = len(changed) - PARTS_NAMED_MAX
-    return ", ".join(changed[:PARTS_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
+    more = len(changed) - PARTS_LISTED_MAX
+    return ", ".join(changed[:PARTS_LISTED_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
 def _collect_policy_parts(core: CoalitionCore, epoch: Epoch) -> dict[str, object] | None:
     """The rules, assets and purposes of an epoch by their names, as `comity coalition show` names them."""
     parts: dict[str, object] = {}
     for digest in epoch.policies:
-        record = core.holdings.find_by_body_digest("policy", digest)
+        record = core.record_set.find_by_body_digest("policy", digest)
         if not has_body_type(record, Policy):
             return None
         policy, name = record.body, record.header.name
         for rule in split_rule_statements(policy.rules).statements:
-            ids = (note.value for note in rule.annotations if note.name.text == "id")
-            known = next((token.text.strip('"') for token in ids if token is not None), "")
-            parts[f"rule {quote_if_needed(f'{name}/{known}')}"] = rule.text
+            ids = (annotation.value for annotation in rule.annotations if annotation.name.text == "id")
+            rule_id = next((token.text.strip('"') for token in ids if token is not None), "")
+            parts[f"rule {quote_if_needed(f'{name}/{rule_id}')}"] = rule.text
         parts |= {f"asset {quote_if_needed(f'{name}/{entry.pattern}')}": entry for entry in policy.assets}
         parts |= {f"purpose {quote_if_needed(f'{name}/{entry.name}')}": entry for entry in policy.purposes}
     return parts
@@ -165,7 +174,8 @@ def _have_records_changed(
 ) -> bool:
     """Whether records of governance say something else. A draft signs them anew, so their digests always differ."""
     old, new = (
-        [core.holdings.find_by_body_digest(kind, digest) for digest in digests] for digests in (before, after)
+        [core.record_set.find_by_body_digest(kind, digest) for digest in digests]
+        for digests in (before, after)
     )
     if None in old or None in new:
         return before != after
@@ -178,19 +188,25 @@ def _summarize_epoch_changes(core: CoalitionCore, before: Epoch, after: Epoch) -
     old, new = ({member.id: member for member in epoch.members} for epoch in (before, after))
     changes = [("joins", name, f"{name} joins") for name in sorted(new.keys() - old.keys())]
     changes += [("leaves", name, f"{name} leaves") for name in sorted(old.keys() - new.keys())]
-    kept = sorted(old.keys() & new.keys())
+    remaining = sorted(old.keys() & new.keys())
     changes += [
-        ("keys", name, f"the keys or namespaces of {name} change") for name in kept if old[name] != new[name]
+        ("keys", name, f"the keys or namespaces of {name} change")
+        for name in remaining
+        if old[name] != new[name]
     ]
-    differ = _describe_policy_changes(core, before, after)
+    changed_parts = _describe_policy_changes(core, before, after)
     policies_change = _have_records_changed(core, "policy", before.policies, after.policies)
     taxonomy_changes = _have_records_changed(core, "taxonomy", (before.taxonomy,), (after.taxonomy,))
     has_ballots = bool(after.ballot_keys)
     parts = (
-        ("policies", policies_change, f"the policies change: {differ}" if differ else "the policies change"),
+        (
+            "policies",
+            policies_change,
+            f"the policies change: {changed_parts}" if changed_parts else "the policies change",
+        ),
         ("taxonomy", taxonomy_changes, "the authority classes change"),
         ("engines", before.engines != after.engines, "members switch to newer evaluation rules"),
-        ("ballots", bool(before.ballot_keys) != has_ballots, _BALLOTS[has_ballots]),
+        ("ballots", bool(before.ballot_keys) != has_ballots, _BALLOT_CHANGE_MESSAGES[has_ballots]),
         ("quorum", before.quorum != after.quorum, "the number of votes required for a decision changes"),
         (
             "publishers",
@@ -203,7 +219,7 @@ def _summarize_epoch_changes(core: CoalitionCore, before: Epoch, after: Epoch) -
 
 
 def _get_open_draft(core: CoalitionCore, draft: bytes) -> EpochDraft:
-    for candidate in core.choosing.drafts:
+    for candidate in core.epoch_chooser.drafts:
         if candidate.record.id == draft:
             return candidate
     raise RequestRefusedError(
@@ -223,7 +239,9 @@ def _require_reason_code(reason: str) -> None:
 def _publish_comment(core: CoalitionCore, draft: bytes, code: str, parameters: dict[str, Any]) -> None:
     parameters = {name: value for name, value in parameters.items() if value}
     body = Comment(salt=NO_SALT, code=code, parameters=parameters)
-    core.publish([core.identity.author.create_record("comment", body, core.clock.now(), subject=(draft,))])
+    core.publish(
+        [core.identity.signing_identity.create_record("comment", body, core.clock.now(), subject=(draft,))]
+    )
 
 
 def _decode_base64_record(text: str) -> SignedRecord:

@@ -22,7 +22,7 @@ from comity.attestation.authority.epochs import (
     verify_epoch_chain,
 )
 from comity.attestation.authority.signing import ED25519, add_signature, compute_key_id
-from comity.attestation.bundles.engine_ids import NEWEST, compute_engine_id, compute_vectors_digest
+from comity.attestation.bundles.engine_ids import NEWEST_EDITION, compute_engine_id, compute_vectors_digest
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile, MemberEntry
@@ -31,7 +31,7 @@ from comity.node.coalition.policy_editions import require_supported_policies
 from comity.protocol.bodies.governance import Epoch, Member, NodeCertificate, Policy, PublicKey, Taxonomy
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
-from comity.protocol.limits import ASK_AHEAD_S, INT_MAX, MEMBERS_MAX, POLICIES_MAX
+from comity.protocol.limits import INT_MAX, MEMBERS_MAX, POLICIES_MAX, VOTE_REQUEST_AHEAD_S
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import SignedRecord
@@ -40,7 +40,7 @@ from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 CERTIFICATE_DAYS: Final = 365
 """How long the certificate of a node is valid by default."""
-CLOCKS_DIFFER_S: Final = 3_600
+CLOCK_SKEW_S: Final = 3_600
 """A certificate is valid from this long before it is signed, because the clocks of the members differ."""
 
 
@@ -52,13 +52,13 @@ def draft_genesis(
     cards: Sequence[Card],
     taxonomy: Taxonomy,
     policies: Sequence[NamedPolicy],
-    author: SigningIdentity,
+    identity: SigningIdentity,
     now: int,
     *,
     publishers: Iterable[str] = (),
     quorum: int = 0,
     founded_from: bytes | None = None,
-    edition: Edition = NEWEST,
+    edition: Edition = NEWEST_EDITION,
 ) -> CoalitionFile:
     """Draft a coalition: its genesis, signed by the author alone, with taxonomy and policies.
 
@@ -71,15 +71,15 @@ def draft_genesis(
         ConfigError: the parts do not make an epoch; the message says why.
     """
     entries = tuple(sorted((card.to_member_entry() for card in cards), key=lambda entry: entry.id))
-    least = compute_quorum_size(len(entries)) if entries else 0
-    if quorum and not least <= quorum <= len(entries):
+    min_quorum = compute_quorum_size(len(entries)) if entries else 0
+    if quorum and not min_quorum <= quorum <= len(entries):
         raise ConfigError(
-            f"Invalid quorum {quorum} for {len(entries)} members. The quorum must be between {least} (the"
+            f"Invalid quorum {quorum} for {len(entries)} members. The quorum must be between {min_quorum} (the"
             f" default) and {len(entries)}."
         )
-    if author.member not in {entry.id for entry in entries}:
+    if identity.member not in {entry.id for entry in entries}:
         raise ConfigError(
-            f"The card for {author.member} is missing. The organization that drafts a coalition must include"
+            f"The card for {identity.member} is missing. The organization that drafts a coalition must include"
             " its own card."
         )
     body = Epoch(
@@ -98,9 +98,9 @@ def draft_genesis(
         founded_from=founded_from,
     )
     require_supported_policies(policies, body.engines)
-    draft = sign_epoch(author, body, now, number=0)
-    member = replace(author, coalition=draft.id)
-    records = sign_policy_records(member, taxonomy, policies, now, number=0)
+    draft = sign_epoch(identity, body, now, number=0)
+    coalition_identity = replace(identity, coalition=draft.id)
+    records = sign_policy_records(coalition_identity, taxonomy, policies, now, number=0)
     return CoalitionFile(name=name, made=now, members=entries, records=records, draft=draft)
 
 
@@ -109,7 +109,7 @@ def list_signature_suites(members: Iterable[Member]) -> tuple[str, ...]:
     return tuple(sorted({ED25519, *(key.suite for member in members for key in member.keys)}))
 
 
-def sign_epoch(author: SigningIdentity, body: Epoch, now: int, number: int) -> SignedRecord:
+def sign_epoch(identity: SigningIdentity, body: Epoch, now: int, number: int) -> SignedRecord:
     problem = find_epoch_problem(body)
     if problem is not None:
         raise ConfigError(f"Can't create a valid epoch: {problem[1]}")
@@ -121,22 +121,26 @@ def sign_epoch(author: SigningIdentity, body: Epoch, now: int, number: int) -> S
     require_epoch_started(body, number, now)
     try:
         msgspec.convert(msgspec.to_builtins(body, builtin_types=(bytes,)), Epoch, strict=True)
-        return author.create_record("epoch", body, now, name="epoch", number=number)
+        return identity.create_record("epoch", body, now, name="epoch", number=number)
     except (DecodeError, msgspec.ValidationError) as exc:
         raise ConfigError(f"Can't create a valid epoch: {exc}") from exc
 
 
 def sign_policy_records(
-    author: SigningIdentity, taxonomy: Taxonomy | None, policies: Sequence[NamedPolicy], now: int, number: int
+    identity: SigningIdentity,
+    taxonomy: Taxonomy | None,
+    policies: Sequence[NamedPolicy],
+    now: int,
+    number: int,
 ) -> tuple[SignedRecord, ...]:
     """The records of the taxonomy and the policies that an epoch names, signed by the author of its draft."""
     records = [
-        author.create_presalted_record("policy", entry.policy, now, name=entry.name, number=number)
+        identity.create_presalted_record("policy", entry.policy, now, name=entry.name, number=number)
         for entry in policies
     ]
     if taxonomy is not None:
         records.append(
-            author.create_presalted_record("taxonomy", taxonomy, now, name="taxonomy", number=number)
+            identity.create_presalted_record("taxonomy", taxonomy, now, name="taxonomy", number=number)
         )
     return tuple(records)
 
@@ -154,9 +158,9 @@ def compute_policy_digests(policies: Sequence[NamedPolicy]) -> tuple[bytes, ...]
     if len(set(names)) != len(names):
         raise ConfigError("Two policies have the same name. Change `name` in one of them.")
     tables = [terms.name for entry in policies for terms in entry.policy.tables]
-    if twice := [name for name in tables if tables.count(name) > 1]:
+    if duplicates := [name for name in tables if tables.count(name) > 1]:
         raise ConfigError(
-            f"Table {twice[0]} is defined in two policies. Remove its [[tables]] entry from one of them."
+            f"Table {duplicates[0]} is defined in two policies. Remove its [[tables]] entry from one of them."
         )
     return tuple(compute_body_digest(entry.policy) for entry in policies)
 
@@ -173,7 +177,7 @@ def decode_epoch(record: SignedRecord) -> Epoch:
 
 
 def sign_draft(
-    file: CoalitionFile, author: SigningIdentity, card: Card, now: int, *, days: int = CERTIFICATE_DAYS
+    file: CoalitionFile, identity: SigningIdentity, card: Card, now: int, *, days: int = CERTIFICATE_DAYS
 ) -> CoalitionFile:
     """Add an organization's signature to the draft, and its node's certificate. Signing twice changes nothing.
 
@@ -190,24 +194,27 @@ def sign_draft(
         raise ConfigError(
             "The file contains no draft to sign. To draft a coalition, run `comity coalition new`."
         )
-    own = replace(author, coalition=coalition)
+    coalition_identity = replace(identity, coalition=coalition)
     draft = file.draft
     if draft is not None:
-        _require_listed_key(file, own, draft)
+        _require_listed_key(file, coalition_identity, draft)
         require_epoch_started(decode_epoch(draft), draft.header.number, now)
-        draft = add_signature(draft, own.signer)
-    elif own.signer.public_key not in file.get_member_keys(own.member):
+        draft = add_signature(draft, coalition_identity.signer)
+    elif coalition_identity.signer.public_key not in file.get_member_keys(coalition_identity.member):
         raise ConfigError(
-            f"{own.member} is not a member of this coalition, or is registered with a different key. To"
+            f"{coalition_identity.member} is not a member of this coalition, or is registered with a different key. To"
             " admit it, an existing member must run `comity coalition admit CARD`."
         )
     members = add_node_to_members(file.members, card)
     records = file.records
-    if not _is_member_leaving(file, own) and _find_reusable_certificate(file, card, now) is None:
+    if (
+        not _is_member_leaving(file, coalition_identity)
+        and _find_reusable_certificate(file, card, now) is None
+    ):
         records = (
             *records,
             sign_node_certificate(
-                own, card, now, days=days, number=_compute_next_certificate_number(file, card)
+                coalition_identity, card, now, days=days, number=_compute_next_certificate_number(file, card)
             ),
         )
     return finalize_draft_if_signed(CoalitionFile(file.name, file.made, members, records, draft))
@@ -219,7 +226,7 @@ def require_epoch_started(body: Epoch, number: int, now: int) -> None:
     Raises:
         ConfigError: naming both times.
     """
-    if body.started > now + ASK_AHEAD_S:
+    if body.started > now + VOTE_REQUEST_AHEAD_S:
         raise ConfigError(
             f"Epoch {number} starts at {format_utc_timestamp(body.started)}, but the time on this machine is"
             f" {format_utc_timestamp(now)}. Correct whichever clock is wrong. If the drafting member's clock was wrong,"
@@ -228,7 +235,7 @@ def require_epoch_started(body: Epoch, number: int, now: int) -> None:
 
 
 def sign_node_certificate(
-    author: SigningIdentity, card: Card, now: int, *, days: int, number: int
+    identity: SigningIdentity, card: Card, now: int, *, days: int, number: int
 ) -> SignedRecord:
     """Sign the organization's certificate that the keys of a card belong to its node.
 
@@ -245,10 +252,10 @@ def sign_node_certificate(
         node=card.node,
         key=card.node_key,
         transport_key=card.transport_key,
-        not_before=max(0, now - CLOCKS_DIFFER_S),
+        not_before=max(0, now - CLOCK_SKEW_S),
         not_after=now + days * DAY_S,
     )
-    return author.create_record("node_certificate", body, now, name=card.node, number=number)
+    return identity.create_record("node_certificate", body, now, name=card.node, number=number)
 
 
 def find_node_certificate(
@@ -274,8 +281,8 @@ def _find_reusable_certificate(file: CoalitionFile, card: Card, now: int) -> Sig
     if certificate is None or (signers and certificate.header.key not in signers):
         return None
     body = decode_body(certificate, NodeCertificate)
-    lasting = body.not_before <= now and body.not_after > now + 30 * DAY_S
-    return certificate if lasting and body.transport_key == card.transport_key else None
+    is_long_lived = body.not_before <= now and body.not_after > now + 30 * DAY_S
+    return certificate if is_long_lived and body.transport_key == card.transport_key else None
 
 
 def _compute_next_certificate_number(file: CoalitionFile, card: Card) -> int:
@@ -351,24 +358,26 @@ def list_missing_signers(file: CoalitionFile) -> tuple[str, ...]:
     return list_pending_signers(decode_epoch(file.epochs[-1]), body, file.draft)
 
 
-def _require_listed_key(file: CoalitionFile, author: SigningIdentity, draft: SignedRecord) -> None:
+def _require_listed_key(file: CoalitionFile, identity: SigningIdentity, draft: SignedRecord) -> None:
     members = decode_epoch(draft).members
-    if author.member not in {member.id for member in members}:
-        if _is_member_leaving(file, author):
+    if identity.member not in {member.id for member in members}:
+        if _is_member_leaving(file, identity):
             return
-        listed = ", ".join(member.id for member in members)
-        raise ConfigError(f"{author.member} is not a member in this draft. The members are: {listed}")
-    if not any(author.signer.public_key in member.keys for member in members if member.id == author.member):
+        member_list = ", ".join(member.id for member in members)
+        raise ConfigError(f"{identity.member} is not a member in this draft. The members are: {member_list}")
+    if not any(
+        identity.signer.public_key in member.keys for member in members if member.id == identity.member
+    ):
         raise ConfigError(
-            f"The draft doesn't list this signing key for {author.member}, so the signature would be"
+            f"The draft doesn't list this signing key for {identity.member}, so the signature would be"
             " invalid. Use --organization-key FILE to sign with a key that the draft lists, or ask for a"
             " new draft based on your current card."
         )
 
 
-def _is_member_leaving(file: CoalitionFile, author: SigningIdentity) -> bool:
+def _is_member_leaving(file: CoalitionFile, identity: SigningIdentity) -> bool:
     """Whether an organization is a member of the newest epoch, with this key, and not of the draft."""
     if file.draft is None or not file.epochs:
         return False
-    stays = author.member in {member.id for member in decode_epoch(file.draft).members}
-    return not stays and author.signer.public_key in file.get_member_keys(author.member)
+    is_in_draft = identity.member in {member.id for member in decode_epoch(file.draft).members}
+    return not is_in_draft and identity.signer.public_key in file.get_member_keys(identity.member)

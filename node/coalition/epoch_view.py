@@ -52,7 +52,7 @@ def summarize_coalition_status(file: CoalitionFile) -> JsonObject:
     Raises:
         ConfigError: a record does not verify.
     """
-    _, standing = verify_coalition_file(file)
+    _, status = verify_coalition_file(file)
     newest = file.latest_epoch_or_draft
     body = decode_epoch(newest) if newest is not None else None
     count = len(body.members) if body is not None else 0
@@ -60,16 +60,16 @@ def summarize_coalition_status(file: CoalitionFile) -> JsonObject:
         "name": file.name,
         "coalition": file.coalition.hex() if file.coalition is not None else "",
         "state": "draft" if file.draft is not None else "founded" if file.epochs else "gathering",
-        "complete": standing.is_complete and file.draft is None,
-        "epoch": standing.epoch.number if standing.epoch is not None else None,
+        "complete": status.is_complete and file.draft is None,
+        "epoch": status.epoch.number if status.epoch is not None else None,
         "draft": file.draft.header.number if file.draft is not None else None,
-        "members": _summarize_members(file, standing, newest) if newest is not None else [],
-        "unsigned": list(standing.unsigned),
+        "members": _summarize_members(file, status, newest) if newest is not None else [],
+        "unsigned": list(status.unsigned),
         "ballot": file.draft is not None and requires_ballot(file.draft),
         "needed": _count_required_signatures(file),
         "own_missing": _list_missing_required_signers(file),
-        "uncertified": list(standing.uncertified),
-        "missing": list(standing.missing),
+        "uncertified": list(status.uncertified),
+        "missing": list(status.missing),
         "quorum": max(body.quorum, compute_quorum_size(count)) if body is not None else 0,
         "faults_tolerated": compute_fault_tolerance(count) if count else 0,
         "tolerance": describe_fault_tolerance(count, body.quorum) if body is not None else "",
@@ -104,7 +104,7 @@ def _list_missing_required_signers(file: CoalitionFile) -> list[str]:
 
 
 def _summarize_members(
-    file: CoalitionFile, standing: CoalitionFileStatus, newest: SignedRecord
+    file: CoalitionFile, status: CoalitionFileStatus, newest: SignedRecord
 ) -> list[JsonObject]:
     nodes: Mapping[str, Sequence[NodeEntry]] = {entry.id: entry.nodes for entry in file.members}
     body = decode_epoch(newest)
@@ -117,7 +117,7 @@ def _summarize_members(
                 {
                     "node": node.node,
                     "addresses": list(node.addresses),
-                    "certified": node.node not in standing.uncertified,
+                    "certified": node.node not in status.uncertified,
                 }
                 for node in nodes.get(member.id, ())
             ],
@@ -186,9 +186,9 @@ def get_epoch_taxonomy(file: CoalitionFile, epoch: SignedRecord) -> Taxonomy | N
     return _decode_record_body(record, Taxonomy) if record is not None else None
 
 
-def _decode_record_body(record: SignedRecord, form: type[B]) -> B:
+def _decode_record_body(record: SignedRecord, body_type: type[B]) -> B:
     try:
-        return decode_body(record, form)
+        return decode_body(record, body_type)
     except DecodeError as exc:
         kind, member = record.header.kind, record.header.member
         raise ConfigError(f"Can't read {kind} record {record.id.hex()[:16]} from {member}: {exc}") from exc
@@ -203,14 +203,14 @@ def summarize_authority_classes(taxonomy: Taxonomy | None) -> list[JsonObject]:
 
 def _summarize_policy(record: SignedRecord) -> JsonObject:
     policy = _decode_record_body(record, Policy)
-    examined = parse_rules(policy.rules)
+    analysis = parse_rules(policy.rules)
     return {
         "name": record.header.name,
         "weight_min": policy.weight_min,
         "observation_weight": policy.observation_weight,
         "observers": list(policy.observers),
-        "rules": [_summarize_rule(written, policy.sentences) for written in examined.written],
-        "problems": [str(problem) for problem in examined.problems],
+        "rules": [_summarize_rule(parsed_rule, policy.sentences) for parsed_rule in analysis.rules],
+        "problems": [str(problem) for problem in analysis.problems],
         "assets": [_summarize_asset_entry(rule) for rule in policy.assets],
         "purposes": [
             {"name": p.name, "columns": list(p.columns), "ways": list(p.ways)} for p in policy.purposes
@@ -250,8 +250,8 @@ def _summarize_recognition(entry: Recognition) -> JsonObject:
     }
 
 
-def _summarize_rule(written: ParsedRule, sentences: Mapping[str, str]) -> JsonObject:
-    rule, effects = written.rule, written.rule.effects
+def _summarize_rule(parsed_rule: ParsedRule, sentences: Mapping[str, str]) -> JsonObject:
+    rule, effects = parsed_rule.rule, parsed_rule.rule.effects
     return {
         "id": rule.id,
         "mode": "permit" if rule.effect == "permit" else effects.mode.value,
@@ -260,17 +260,19 @@ def _summarize_rule(written: ParsedRule, sentences: Mapping[str, str]) -> JsonOb
         "actions": list(rule.actions),
         "always": rule.unconditional,
         "needs": [_describe_need_or_obligation(need) for need in effects.needs],
-        "obliges": [_describe_need_or_obligation(term) for term in effects.obliges],
-        "text": written.statement.text.strip(),
+        "obliges": [_describe_need_or_obligation(requirement) for requirement in effects.obliges],
+        "text": parsed_rule.statement.text.strip(),
     }
 
 
-def _describe_need_or_obligation(term: Need | Obligation) -> str:
+def _describe_need_or_obligation(requirement: Need | Obligation) -> str:
     """Say in words what a rule asks for. If there is no sentence for it, give its code and parameters."""
-    parameters = term.parameters
-    sentence = (format_need if isinstance(term, Need) else format_obligation)(term.code, parameters)
-    listed = ", ".join(f"{name}={value}" for name, value in sorted(parameters.items()))
-    return sentence or (f"{term.code}({listed})" if listed else term.code)
+    parameters = requirement.parameters
+    message = (format_need if isinstance(requirement, Need) else format_obligation)(
+        requirement.code, parameters
+    )
+    parameters_text = ", ".join(f"{name}={value}" for name, value in sorted(parameters.items()))
+    return message or (f"{requirement.code}({parameters_text})" if parameters_text else requirement.code)
 
 
 def _summarize_asset_entry(rule: AssetRule) -> JsonObject:
@@ -331,8 +333,8 @@ def diff_epochs(before: JsonObject, after: JsonObject) -> list[JsonObject]:
         else:
             rows.append(_build_change("policy", name, "added", "", policy["text"]))
     # They hold for all policies, so a new or a removed policy must not hide them.
-    recognised = ([row for policy in side.values() for row in policy["recognises"]] for side in (old, new))
-    rows += _diff_entries("recognition", "coalition", *(reversed(entries) for entries in recognised))
+    recognitions = ([row for policy in side.values() for row in policy["recognises"]] for side in (old, new))
+    rows += _diff_entries("recognition", "coalition", *(reversed(entries) for entries in recognitions))
     tables = ([table for policy in side.values() for table in policy["tables"]] for side in (old, new))
     rows += _diff_entries("table", "name", *map(reversed, tables))
     return rows
@@ -370,7 +372,7 @@ def _diff_policies(old: JsonObject, new: JsonObject) -> list[JsonObject]:
 
 def _diff_entries(
     what: str,
-    by: str,
+    key_field: str,
     old: Iterable[JsonObject],
     new: Iterable[JsonObject],
     *,
@@ -378,23 +380,30 @@ def _diff_entries(
     text: str = "",
 ) -> list[JsonObject]:
     """Entries that one of two lists lacks, or that are not equal. `text` names the part that is compared, if one is."""
-    olds, news = {entry[by]: entry for entry in old}, {entry[by]: entry for entry in new}
+    old_by_key, new_by_key = (
+        {entry[key_field]: entry for entry in old},
+        {entry[key_field]: entry for entry in new},
+    )
 
     def get_compared_value(entry: JsonObject) -> Any:
-        return entry[text] if text else {name: value for name, value in entry.items() if name != by}
+        return entry[text] if text else {name: value for name, value in entry.items() if name != key_field}
 
     rows = [
-        _build_change(what, prefix + key, "removed", get_compared_value(olds[key]), "")
-        for key in olds
-        if key not in news
+        _build_change(what, prefix + key, "removed", get_compared_value(old_by_key[key]), "")
+        for key in old_by_key
+        if key not in new_by_key
     ]
-    for key, entry in news.items():
-        if key not in olds:
+    for key, entry in new_by_key.items():
+        if key not in old_by_key:
             rows.append(_build_change(what, prefix + key, "added", "", get_compared_value(entry)))
-        elif get_compared_value(olds[key]) != get_compared_value(entry):
+        elif get_compared_value(old_by_key[key]) != get_compared_value(entry):
             rows.append(
                 _build_change(
-                    what, prefix + key, "changed", get_compared_value(olds[key]), get_compared_value(entry)
+                    what,
+                    prefix + key,
+                    "changed",
+                    get_compared_value(old_by_key[key]),
+                    get_compared_value(entry),
                 )
             )
     return rows

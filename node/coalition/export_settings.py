@@ -20,11 +20,11 @@ from comity.protocol.limits import COLUMNS_MAX
 from comity.protocol.serialization.name_escaping import escape_column_name
 from comity.protocol.serialization.toml_document import TomlDocument
 
-BY_CLASS: Final = "class:"
-_REPLACING: Final = ("mask", "pseudonymize", "generalize")
-_CONTRADICTING: Final = (
-    ("keep_personal", ("plain", "withhold", "drop", *_REPLACING)),
-    ("withhold", ("keep", *_REPLACING)),
+CLASS_PREFIX: Final = "class:"
+_TRANSFORM_SETTINGS: Final = ("mask", "pseudonymize", "generalize")
+_CONFLICTING_SETTINGS: Final = (
+    ("keep_personal", ("plain", "withhold", "drop", *_TRANSFORM_SETTINGS)),
+    ("withhold", ("keep", *_TRANSFORM_SETTINGS)),
     ("drop", ("keep",)),
 )
 """A line, and the other lines that must not name the same column."""
@@ -36,7 +36,7 @@ def has_allowlist(entry: AssetRule) -> bool:
 
 
 def compile_exports(
-    document: TomlDocument, read: PolicyFile, assets: Sequence[AssetRule], rules: str
+    document: TomlDocument, policy_file: PolicyFile, assets: Sequence[AssetRule], rules: str
 ) -> tuple[AssetRule, ...]:
     """The entries, with an export for each one that has `keep` or a closed class.
 
@@ -45,8 +45,8 @@ def compile_exports(
     """
     classes = {PERSONAL, *collect_names_in_rules(rules, "column class")}
     compiled: list[AssetRule] = []
-    for position, (entry, asset) in enumerate(zip(read.assets, assets, strict=True)):
-        is_closed = any(is_class_within(entry.data_class, name) for name in read.closed)
+    for position, (entry, asset) in enumerate(zip(policy_file.assets, assets, strict=True)):
+        is_closed = any(is_class_within(entry.data_class, name) for name in policy_file.closed)
         _require_effective_settings(document, position, entry)
         _require_consistent_settings(document, position, entry)
         if entry.keep is None and not is_closed:
@@ -62,10 +62,10 @@ def compile_exports(
 
 
 def _require_effective_settings(document: TomlDocument, position: int, entry: AssetEntry) -> None:
-    for line in ("keep_personal", "plain"):
-        if getattr(entry, line) and entry.keep is None:
+    for setting in ("keep_personal", "plain"):
+        if getattr(entry, setting) and entry.keep is None:
             raise document.build_error(
-                ("assets", position, line), "this setting requires `keep` in the same entry"
+                ("assets", position, setting), "this setting requires `keep` in the same entry"
             )
     is_open = entry.keep == (WILDCARD,)
     if is_open and entry.keep_personal:
@@ -74,14 +74,14 @@ def _require_effective_settings(document: TomlDocument, position: int, entry: As
             ' instead of using "*".'
         )
         raise document.build_error(("assets", position, "keep_personal"), text)
-    for line in ("keep_personal", "plain", *(() if is_open else ("keep",))):
-        for name in getattr(entry, line) or ():
-            if name.startswith((WILDCARD, BY_CLASS)):
+    for setting in ("keep_personal", "plain", *(() if is_open else ("keep",))):
+        for name in getattr(entry, setting) or ():
+            if name.startswith((WILDCARD, CLASS_PREFIX)):
                 text = (
                     f'{name!r:.80} is not a column name. List each column by name, or use keep = ["*"] on'
                     " its own."
                 )
-                raise document.build_error(("assets", position, line), text)
+                raise document.build_error(("assets", position, setting), text)
     if is_open and entry.withhold:
         text = (
             'keep = ["*"] would still export these columns. List the allowed columns in `keep`, or move'
@@ -91,32 +91,32 @@ def _require_effective_settings(document: TomlDocument, position: int, entry: As
 
 
 def _require_consistent_settings(document: TomlDocument, position: int, entry: AssetEntry) -> None:
-    for line, others in _CONTRADICTING:
-        names = {fold_case(name) for name in getattr(entry, line)}
+    for setting, others in _CONFLICTING_SETTINGS:
+        names = {fold_case(name) for name in getattr(entry, setting)}
         for other in others:
             for name in getattr(entry, other) or ():
                 if fold_case(name) in names:
                     text = f"{name!r:.80} is also listed in `{other}`. Remove it from one of the two."
-                    raise document.build_error(("assets", position, line), text)
+                    raise document.build_error(("assets", position, setting), text)
 
 
 def _build_export(entry: AssetEntry, lifts: tuple[str, ...]) -> Export:
     if entry.keep is None:
         return Export(any_column=False, lifts=lifts, withheld=_dedupe_column_names(entry.withhold))
-    replacing = [name for line in _REPLACING for name in getattr(entry, line)]
-    replaced = _dedupe_column_names(name for name in replacing if not name.startswith(BY_CLASS))
-    classes = {name.removeprefix(BY_CLASS) for name in replacing if name.startswith(BY_CLASS)}
-    named_plain = (name for name in entry.column_classes.get(PLAIN, ()) if not name.startswith(WILDCARD))
+    transformed = [name for setting in _TRANSFORM_SETTINGS for name in getattr(entry, setting)]
+    replaced = _dedupe_column_names(name for name in transformed if not name.startswith(CLASS_PREFIX))
+    classes = {name.removeprefix(CLASS_PREFIX) for name in transformed if name.startswith(CLASS_PREFIX)}
+    plain_columns = (name for name in entry.column_classes.get(PLAIN, ()) if not name.startswith(WILDCARD))
     is_open = entry.keep == (WILDCARD,)
-    listed = (
+    allowlist = (
         *entry.keep,
         *entry.keep_personal,
-        *(name for name in replacing if not name.startswith(BY_CLASS)),
+        *(name for name in transformed if not name.startswith(CLASS_PREFIX)),
     )
     return Export(
         any_column=is_open,
-        columns=() if is_open else _dedupe_column_names(listed),
-        plain=_dedupe_column_names((*entry.plain, *named_plain)),
+        columns=() if is_open else _dedupe_column_names(allowlist),
+        plain=_dedupe_column_names((*entry.plain, *plain_columns)),
         personal=_dedupe_column_names(entry.keep_personal),
         replaced=replaced,
         replaced_classes=() if is_open else tuple(sorted(classes)),
@@ -136,8 +136,8 @@ def _dedupe_column_names(names: Iterable[str]) -> tuple[str, ...]:
 def _find_overridable_drop_rules(rules: str, entry: AssetRule, classes: set[str]) -> tuple[str, ...]:
     """The written rules that always drop some class from an entry's assets. A rule with a condition is not lifted."""
     effects = AssetProtections.from_rules(rules, entry, build_example_asset_ids(entry.pattern)[0], classes)
-    dropping = {rule for name in effects.dropped for rule in effects.rules_on[name]}
-    return tuple(sorted(dropping.difference(effects.conditional.values(), effects.rules_on[""])))
+    dropping = {rule for name in effects.dropped for rule in effects.rules_by_class[name]}
+    return tuple(sorted(dropping.difference(effects.conditional.values(), effects.rules_by_class[""])))
 
 
 def _mark_columns_personal(entry: AssetRule, names: Sequence[str]) -> AssetRule:
@@ -147,5 +147,5 @@ def _mark_columns_personal(entry: AssetRule, names: Sequence[str]) -> AssetRule:
         ColumnClass(column.name, PERSONAL) if fold_case(column.name) in personal else column
         for column in entry.columns
     )
-    named = (*entry.column_classes, *(ColumnClass(name, PERSONAL) for name in names))
-    return replace(entry, columns=tuple(columns), column_classes=tuple(dict.fromkeys(named)))
+    column_classes = (*entry.column_classes, *(ColumnClass(name, PERSONAL) for name in names))
+    return replace(entry, columns=tuple(columns), column_classes=tuple(dict.fromkeys(column_classes)))

@@ -7,7 +7,7 @@ from typing import Final
 from comity.attestation.authority.epochs import compute_fault_tolerance, compute_quorum_size
 
 SOLO: Final = 1
-FAULTLESS_MAX: Final = 3
+NO_TOLERANCE_MEMBERS_MAX: Final = 3
 """Coalitions of two and three work and tolerate no fault."""
 
 
@@ -22,24 +22,24 @@ def describe_fault_tolerance(members: int, quorum: int = 0) -> str:
             "a single-member coalition makes its own decisions; to work with partners, create a second"
             " coalition"
         )
-    if members <= FAULTLESS_MAX:
+    if members <= NO_TOLERANCE_MEMBERS_MAX:
         return (
             f"a coalition of {members} members has no fault tolerance, so every decision requires all"
             " members to be online and honest"
         )
     faults = compute_fault_tolerance(members)
     if quorum > compute_quorum_size(members):
-        down = members - quorum
+        offline = members - quorum
         return (
             f"a coalition of {members} members that requires {quorum} votes instead of the default"
             f" {compute_quorum_size(members)} tolerates"
             f" {_format_member_count(faults, 'that is dishonest', 'that are dishonest')} and can make decisions"
-            f" with at most {_format_member_count(down, 'offline', 'offline')}"
+            f" with at most {_format_member_count(offline, 'offline', 'offline')}"
         )
-    what = _format_member_count(faults, "that is dishonest or offline", "that are dishonest or offline")
+    tolerated = _format_member_count(faults, "that is dishonest or offline", "that are dishonest or offline")
     return (
         f"a coalition of {members} members needs {compute_quorum_size(members)} votes for a decision and tolerates"
-        f" {what}"
+        f" {tolerated}"
     )
 
 
@@ -56,5 +56,5 @@ def describe_pooling_availability(members: int, quorum: int = 0) -> str:
     )
 
 
-def _format_member_count(count: int, one: str, several: str) -> str:
-    return f"{count} member{'' if count == 1 else 's'} {one if count == 1 else several}"
+def _format_member_count(count: int, singular: str, plural: str) -> str:
+    return f"{count} member{'' if count == 1 else 's'} {singular if count == 1 else plural}"

@@ -50,31 +50,34 @@ def verify_coalition_file(file: CoalitionFile) -> tuple[RecordSet, CoalitionFile
     Raises:
         ConfigError: a record does not verify; the message names it and says why.
     """
-    holdings = RecordSet(ENGINES)
+    record_set = RecordSet(ENGINES)
     try:
         for record in file.epochs:
-            holdings.adopt_epoch(record, commits=file.get_records_by_kind("commit"))
+            record_set.adopt_epoch(record, commits=file.get_records_by_kind("commit"))
         _verify_draft(file)
         _verify_new_member_records(file)
     except (VerificationError, DecodeError) as exc:
         raise ConfigError(f"The coalition file failed verification: {exc}") from exc
     missing: tuple[str, ...] = ()
     if file.epochs:
-        newcomers = get_new_members(file)
-        known = [r for r in file.records if r.header.kind != "epoch" and r.header.member not in newcomers]
-        admission = holdings.admit(known)
+        new_members = get_new_members(file)
+        member_records = [
+            r for r in file.records if r.header.kind != "epoch" and r.header.member not in new_members
+        ]
+        admission = record_set.admit(member_records)
         if admission.rejected:
             raise ConfigError(f"The coalition file failed verification: {admission.rejected[0][1]}")
         missing = tuple(
-            f"policy or taxonomy {digest.hex()[:16]}" for digest in holdings.list_missing_governance_digests()
+            f"policy or taxonomy {digest.hex()[:16]}"
+            for digest in record_set.list_missing_governance_digests()
         )
     names = (
         {member.id for member in decode_epoch(file.latest_epoch_or_draft).members}
         if file.latest_epoch_or_draft
         else set[str]()
     )
-    standing = CoalitionFileStatus(
-        epoch=holdings.epoch if file.epochs else None,
+    status = CoalitionFileStatus(
+        epoch=record_set.epoch if file.epochs else None,
         unsigned=list_missing_signers(file),
         uncertified=tuple(
             node.node
@@ -85,7 +88,7 @@ def verify_coalition_file(file: CoalitionFile) -> tuple[RecordSet, CoalitionFile
         ),
         missing=missing,
     )
-    return holdings, standing
+    return record_set, status
 
 
 def get_new_members(file: CoalitionFile) -> frozenset[str]:
@@ -102,14 +105,14 @@ def _verify_new_member_records(file: CoalitionFile) -> None:
 
     A newcomer may have been a member before. Its records of that time verify under the keys that it had then.
     """
-    newcomers = get_new_members(file)
-    if file.draft is None or not newcomers:
+    new_members = get_new_members(file)
+    if file.draft is None or not new_members:
         return
     directory = KeyDirectory()
     for epoch in map(decode_epoch, (*file.epochs, file.draft)):
         directory.add_member_keys(epoch.members, epoch.ballot_keys)
     for record in file.records:
-        if record.header.kind != "epoch" and record.header.member in newcomers:
+        if record.header.kind != "epoch" and record.header.member in new_members:
             verify_record(record, directory)
 
 
@@ -144,13 +147,13 @@ def require_joinable(file: CoalitionFile, card: Card, now: int) -> RecordSet:
     Raises:
         ConfigError: it cannot; the message says why and who has to do what.
     """
-    holdings, standing = verify_coalition_file(file)
-    if standing.epoch is None:
+    record_set, status = verify_coalition_file(file)
+    if status.epoch is None:
         raise ConfigError(
-            f"The first epoch is still missing signatures from {', '.join(standing.unsigned)}. Each of these"
+            f"The first epoch is still missing signatures from {', '.join(status.unsigned)}. Each of these"
             " members must run `comity coalition sign FILE`."
         )
-    epoch = standing.epoch
+    epoch = status.epoch
     require_epoch_started(epoch.body, epoch.number, now)
     member = epoch.members.get(card.member)
     if member is None:
@@ -162,9 +165,9 @@ def require_joinable(file: CoalitionFile, card: Card, now: int) -> RecordSet:
             f"This node's organization key doesn't match any key that epoch {epoch.number} lists for"
             f" {card.member}."
         )
-    if standing.missing:
+    if status.missing:
         raise ConfigError(
-            f"The coalition file is missing {', '.join(standing.missing)}. Get a newer file from a member."
+            f"The coalition file is missing {', '.join(status.missing)}. Get a newer file from a member."
         )
     certificate = find_node_certificate(file.records, card.node, card.node_key)
     if certificate is None:
@@ -189,47 +192,47 @@ def require_joinable(file: CoalitionFile, card: Card, now: int) -> RecordSet:
             "The coalition doesn't accept the evaluation engine in this version of Comity. Accepted"
             f" engines: {', '.join(engine.hex()[:16] for engine in epoch.body.engines)}"
         )
-    if holdings.get_governance() is None:
+    if record_set.get_governance() is None:
         raise ConfigError(
             "The coalition file is missing its taxonomy or policies. Get a newer file from a member."
         )
-    return holdings
+    return record_set
 
 
 def _format_admission_hint(file: CoalitionFile, member: str) -> str:
     """Say how an organization that is not in the newest epoch becomes a member."""
-    todo = (
+    instructions = (
         "An existing member can admit it by running `comity coalition admit CARD`, after which all members"
         " must sign."
     )
     if file.draft is None:
-        return todo
-    drafted = f"A draft of epoch {file.draft.header.number} is awaiting signatures"
+        return instructions
+    draft_status = f"A draft of epoch {file.draft.header.number} is awaiting signatures"
     if member not in {entry.id for entry in decode_epoch(file.draft).members}:
-        return f"{drafted}, but doesn't include {member} either. {todo}"
+        return f"{draft_status}, but doesn't include {member} either. {instructions}"
     unsigned = ", ".join(list_missing_signers(file))
     return (
-        f"{drafted} and will make it a member. These members still need to run `comity coalition sign FILE`:"
+        f"{draft_status} and will make it a member. These members still need to run `comity coalition sign FILE`:"
         f" {unsigned}"
     )
 
 
-def require_successor(held: CoalitionFile, file: CoalitionFile) -> None:
+def require_successor(current_file: CoalitionFile, file: CoalitionFile) -> None:
     """Check that a file continues the one that a home has already.
 
     Raises:
         ConfigError: the file is of another coalition, ends at an older epoch, or has another chain of epochs.
     """
-    if held.coalition != file.coalition:
+    if current_file.coalition != file.coalition:
         raise ConfigError(
             "This node already belongs to a different coalition. Use a separate node directory for this one."
         )
-    if len(file.epochs) < len(held.epochs):
+    if len(file.epochs) < len(current_file.epochs):
         raise ConfigError(
             f"The coalition file is out of date. Its latest epoch is {len(file.epochs) - 1}, but this node"
-            f" already has epoch {len(held.epochs) - 1}. Get a newer file from a member."
+            f" already has epoch {len(current_file.epochs) - 1}. Get a newer file from a member."
         )
-    for known, offered in zip(held.epochs, file.epochs, strict=False):
+    for known, offered in zip(current_file.epochs, file.epochs, strict=False):
         if known.id != offered.id:
             raise ConfigError(
                 f"Epoch {known.header.number} in the coalition file differs from epoch {known.header.number}"

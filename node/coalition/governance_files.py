@@ -27,8 +27,8 @@ from comity.node.coalition.entry_settings import (
 )
 from comity.node.coalition.export_settings import compile_exports
 from comity.node.coalition.policy_file_keys import (
-    WANTED,
-    WANTED_OF_POLICY,
+    EXPECTED_VALUE_HINTS,
+    POLICY_EXPECTED_VALUE_HINTS,
     ColumnsByClass,
     PolicyFile,
     PurposeEntry,
@@ -107,14 +107,16 @@ class PolicySource(NamedPolicy):
         """
         if "rules" not in self.lines.document.values:
             return ()
-        return lint_rules(self.lines.written, PolicyNames.from_policy(self.policy, taxonomy, epoch, others))
+        return lint_rules(
+            self.lines.source_rules, PolicyNames.from_policy(self.policy, taxonomy, epoch, others)
+        )
 
     def require_valid_rules(self) -> None:
         """Raises: ConfigError: the rules do not compile. The message names the file and every error."""
-        wrong = [p for p in self.lint_rules() if p.severity == "error"]
-        if wrong:
-            listed = "; ".join(f"{self.rules_path}:{p.line}:{p.column}: {p.message}" for p in wrong)
-            raise ConfigError(f"The rules don't compile (run `comity policy lint` for details): {listed}")
+        errors = [p for p in self.lint_rules() if p.severity == "error"]
+        if errors:
+            details = "; ".join(f"{self.rules_path}:{p.line}:{p.column}: {p.message}" for p in errors)
+            raise ConfigError(f"The rules don't compile (run `comity policy lint` for details): {details}")
 
 
 def read_policies(paths: Iterable[Path]) -> list[PolicySource]:
@@ -146,7 +148,7 @@ def encode_draft_policies(policies: Iterable[NamedPolicy], taxonomy: Taxonomy | 
         return base64.b64encode(encode(body)).decode()
 
     return DraftPolicies(
-        [encode_base64(named.policy) for named in policies],
+        [encode_base64(named_policy.policy) for named_policy in policies],
         encode_base64(taxonomy) if taxonomy is not None else "",
     )
 
@@ -173,16 +175,16 @@ def read_taxonomy(path: Path | None) -> Taxonomy:
         read_toml(path, FILE_BYTES_MAX) if path else parse_toml(TAXONOMY_TEMPLATE, FILE_BYTES_MAX, "taxonomy")
     )
     document.require_kind(TAXONOMY)
-    read = document.convert(TaxonomyFile, WANTED)
-    names = [entry.name for entry in read.classes]
-    for index, entry in enumerate(read.classes):
+    parsed_file = document.convert(TaxonomyFile, EXPECTED_VALUE_HINTS)
+    names = [entry.name for entry in parsed_file.classes]
+    for index, entry in enumerate(parsed_file.classes):
         if names.index(entry.name) != index:
             raise document.build_error(("classes", index, "name"), f"{entry.name} is defined more than once")
         if entry.within is not None and entry.within not in names:
             raise document.build_unknown_value_error(
                 ("classes", index, "within"), "class", entry.within, names
             )
-    classes = tuple(AuthorityClass(**msgspec.structs.asdict(entry)) for entry in read.classes)
+    classes = tuple(AuthorityClass(**msgspec.structs.asdict(entry)) for entry in parsed_file.classes)
     return Taxonomy(salt=secrets.token_bytes(SALT_BYTES), classes=classes)
 
 
@@ -210,7 +212,7 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
 
     Raises:
         ConfigError: naming file, line and key, and what is allowed. Rules that do not compile are
-            reported by `PolicySource.problems` instead.
+            reported by `PolicySource.lint_rules` instead.
     """
     if path.suffix == ".cedar":
         raise ConfigError(
@@ -218,8 +220,8 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
         )
     document = parse_toml(_read_content(path, FILE_BYTES_MAX, texts), FILE_BYTES_MAX, str(path))
     document.require_kind(POLICY)
-    read = document.convert(PolicyFile, WANTED | WANTED_OF_POLICY)
-    shared = _compile_shared_classes(document, read)
+    parsed_file = document.convert(PolicyFile, EXPECTED_VALUE_HINTS | POLICY_EXPECTED_VALUE_HINTS)
+    shared = _compile_shared_classes(document, parsed_file)
     assets = tuple(
         AssetRule(
             pattern=_normalize_pattern(document, position, e.pattern),
@@ -228,23 +230,27 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
             rows_by=e.rows_by,
             unbound=e.unbound is True,
             bound=e.unbound is False,
-            column_classes=(*shared, *_compile_column_classes(document, position, read)),
+            column_classes=(*shared, *_compile_column_classes(document, position, parsed_file)),
         )
-        for position, e in enumerate(read.assets)
+        for position, e in enumerate(parsed_file.assets)
     )
-    if not read.rules:
+    if not parsed_file.rules:
         _require_no_cedar(document, path.parent / f"{path.stem}.cedar", texts)
-    rules_path = path.parent / read.rules if read.rules else path
-    written = read_rules(rules_path, texts) if read.rules else build_default_rules(assets)
-    assets = compile_exports(document, read, assets, written)
-    lines = compile_entry_settings(document, read.assets, assets, written)
-    rules = written + lines.rules
-    standard = {rule: text for rule, text in STANDARD_SENTENCES.items() if not read.rules and rule in written}
-    for rule in read.sentences:
+    rules_path = path.parent / parsed_file.rules if parsed_file.rules else path
+    cedar_rules = read_rules(rules_path, texts) if parsed_file.rules else build_default_rules(assets)
+    assets = compile_exports(document, parsed_file, assets, cedar_rules)
+    lines = compile_entry_settings(document, parsed_file.assets, assets, cedar_rules)
+    rules = cedar_rules + lines.rules
+    standard = {
+        rule: text
+        for rule, text in STANDARD_SENTENCES.items()
+        if not parsed_file.rules and rule in cedar_rules
+    }
+    for rule in parsed_file.sentences:
         if f'@id("{rule}")' not in rules:
             raise document.build_error(("sentences", rule), f"{rules_path} has no rule with this @id")
-    _validate_release_approvals(document, read)
-    tables = parse_pooled_tables(document, read.tables)
+    _validate_release_approvals(document, parsed_file)
+    tables = parse_pooled_tables(document, parsed_file.tables)
     purpose = "research" if tables and not assets else "operations"
     policy = Policy(
         salt=secrets.token_bytes(SALT_BYTES),
@@ -254,7 +260,7 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
             *(_remove_shared_classes(entry, shared) for entry in lines.assets),
             *list_missing_pooling_entries(tables, assets),
         ),
-        closed=tuple(sorted(set(read.closed))),
+        closed=tuple(sorted(set(parsed_file.closed))),
         column_classes=shared,
         purposes=tuple(
             Purpose(
@@ -262,22 +268,22 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
                 columns=tuple(map(escape_column_name, e.columns)),
                 ways=sort_modes_by_impact(e.ways),
             )
-            for e in read.purposes or ([] if read.rules else [PurposeEntry(purpose)])
+            for e in parsed_file.purposes or ([] if parsed_file.rules else [PurposeEntry(purpose)])
         ),
-        observers=tuple(sorted(set(read.observers))),
-        weight_min=read.weight_min,
-        observation_weight=read.observation_weight,
-        sentences=dict(sorted((standard | lines.sentences | read.sentences).items())),
-        releases=tuple(map(_build_release, read.releases)),
-        sealed=tuple(sorted(set(read.sealed))),
-        recognises=_read_recognitions(document, path.parent, read.recognises, texts),
+        observers=tuple(sorted(set(parsed_file.observers))),
+        weight_min=parsed_file.weight_min,
+        observation_weight=parsed_file.observation_weight,
+        sentences=dict(sorted((standard | lines.sentences | parsed_file.sentences).items())),
+        releases=tuple(map(_build_release, parsed_file.releases)),
+        sealed=tuple(sorted(set(parsed_file.sealed))),
+        recognises=_read_recognitions(document, path.parent, parsed_file.recognises, texts),
         tables=tables,
         critical=tuple(
-            name for name, is_used in _detect_critical_fields(read, assets, shared).items() if is_used
+            name for name, is_used in _detect_critical_fields(parsed_file, assets, shared).items() if is_used
         ),
     )
     lines.lint_generated_rules(policy)
-    return PolicySource(read.name, policy, rules_path, lines)
+    return PolicySource(parsed_file.name, policy, rules_path, lines)
 
 
 def _build_release(entry: ReleaseEntry) -> Release:
@@ -291,15 +297,15 @@ def _build_release(entry: ReleaseEntry) -> Release:
 
 
 def _detect_critical_fields(
-    read: PolicyFile, assets: Iterable[AssetRule], shared: Sequence[ColumnClass]
+    parsed_file: PolicyFile, assets: Iterable[AssetRule], shared: Sequence[ColumnClass]
 ) -> dict[str, object]:
     """The fields that earlier releases do not know, each with a true value if the policy uses it."""
     return {
-        "closed": read.closed or any(entry.export for entry in assets),
+        "closed": parsed_file.closed or any(entry.export for entry in assets),
         "column_classes": shared,
-        "recognises": read.recognises,
-        "sealed": read.sealed,
-        "tables": read.tables,
+        "recognises": parsed_file.recognises,
+        "sealed": parsed_file.sealed,
+        "tables": parsed_file.tables,
     }
 
 
@@ -310,8 +316,8 @@ def _remove_shared_classes(entry: AssetRule, shared: Sequence[ColumnClass]) -> A
     return msgspec.structs.replace(entry, column_classes=own)
 
 
-def _validate_release_approvals(document: TomlDocument, read: PolicyFile) -> None:
-    for index, entry in enumerate(read.releases):
+def _validate_release_approvals(document: TomlDocument, parsed_file: PolicyFile) -> None:
+    for index, entry in enumerate(parsed_file.releases):
         if entry.each_version and not entry.approvals:
             problem = (
                 "`each_version` requires `approvals`. List the authority class that must approve each"
@@ -340,59 +346,60 @@ def _read_recognitions(
                 f"an earlier entry already recognizes {roots.name}. List each recognized coalition only"
                 " once.",
             )
-        end = calendar.timegm(entry.until.timetuple()) if entry.until else 0
-        if entry.until and end <= 0:
+        expiry = calendar.timegm(entry.until.timetuple()) if entry.until else 0
+        if entry.until and expiry <= 0:
             raise document.build_error(
                 (*key, "until"), "this date is too far in the past. Remove the entry instead."
             )
         classes = dict(sorted(entry.classes.items()))
         by_coalition[roots.coalition] = Recognition(
-            **msgspec.structs.asdict(roots), tier=entry.tier, classes=classes, not_after=end
+            **msgspec.structs.asdict(roots), tier=entry.tier, classes=classes, not_after=expiry
         )
     return tuple(by_coalition.values())
 
 
 def _compile_column_classes(
-    document: TomlDocument, position: int, read: PolicyFile
+    document: TomlDocument, position: int, parsed_file: PolicyFile
 ) -> tuple[ColumnClass, ...]:
     """The `column_classes` of an entry, and those of its data class that the entry does not call plain.
 
     Raises:
         ConfigError: a name would not do what it seems to say.
     """
-    entry = read.assets[position]
-    in_entry = ("assets", position, "column_classes")
+    entry = parsed_file.assets[position]
+    entry_key = ("assets", position, "column_classes")
     tables: list[tuple[tuple[str | int, ...], ColumnsByClass]] = [
         (("column_classes", name), table)
-        for name, table in read.column_classes.items()
+        for name, table in parsed_file.column_classes.items()
         if isinstance(table, dict) and f"{entry.data_class}/".startswith(f"{name}/")
     ]
     plain = (*entry.column_classes.get(PLAIN, ()), *entry.plain)
-    classed: dict[ColumnClass, None] = {}
-    for place, table in (*tables, (in_entry, entry.column_classes)):
+    classified: dict[ColumnClass, None] = {}
+    for location, table in (*tables, (entry_key, entry.column_classes)):
         for kind, name in ((kind, name) for kind, names in table.items() for name in names):
-            _validate_column_class_entry(document, (*place, kind), name)
+            _validate_column_class_entry(document, (*location, kind), name)
             if name not in plain:
-                classed[ColumnClass(escape_column_name(name), kind)] = None
+                classified[ColumnClass(escape_column_name(name), kind)] = None
     # No wildcard gives a class to a column with such a name, and no step takes it for a copy.
     exempt = (ColumnClass(escape_column_name(name), PLAIN) for name in plain if not name.startswith(WILDCARD))
-    return (*classed, *dict.fromkeys(exempt))
+    return (*classified, *dict.fromkeys(exempt))
 
 
-def _compile_shared_classes(document: TomlDocument, read: PolicyFile) -> tuple[ColumnClass, ...]:
-    """The classes right below `[column_classes]`. Raises as `_column_classes`."""
-    classed: dict[ColumnClass, None] = {}
-    for kind, names in read.column_classes.items():
+def _compile_shared_classes(document: TomlDocument, parsed_file: PolicyFile) -> tuple[ColumnClass, ...]:
+    """The classes right below `[column_classes]`. Raises as `_compile_column_classes`."""
+    classified: dict[ColumnClass, None] = {}
+    for kind, names in parsed_file.column_classes.items():
         if isinstance(names, dict):
             continue
         for name in names:
             if not matches_type(kind, Code):
                 raise document.build_error(
-                    ("column_classes", kind), f"invalid class name; expected {WANTED['column_class']}"
+                    ("column_classes", kind),
+                    f"invalid class name; expected {EXPECTED_VALUE_HINTS['column_class']}",
                 )
             _validate_column_class_entry(document, ("column_classes", kind), name)
-            classed[ColumnClass(escape_column_name(name), kind)] = None
-    return tuple(classed)
+            classified[ColumnClass(escape_column_name(name), kind)] = None
+    return tuple(classified)
 
 
 def _validate_column_class_entry(document: TomlDocument, key: KeyPath, name: str) -> None:
@@ -418,7 +425,7 @@ def _normalize_pattern(document: TomlDocument, position: int, text: str) -> str:
     # It may be the path of an asset, without a member.
     hint = f"; did you mean */{text}?" if matches_type(f"*/{pattern}", AssetPattern) else ""
     raise document.build_error(
-        ("assets", position, "pattern"), f"{text!r:.80} is not {WANTED['pattern']}{hint}"
+        ("assets", position, "pattern"), f"{text!r:.80} is not {EXPECTED_VALUE_HINTS['pattern']}{hint}"
     )
 
 

@@ -23,9 +23,9 @@ FINGERPRINT_BYTES: Final = 16
 """The 32 digits that are also enough for `--fingerprint`."""
 _LENGTH_DIGITS: Final = 3
 """Hex digits of the code's length. Eight addresses with the longest names fit."""
-_CHECK_DIGITS: Final = 8
+_CHECKSUM_DIGITS: Final = 8
 """Hex digits of the checksum. One mistyped code in four billion passes it."""
-_LOOKS_LIKE: Final = re.compile(rf"{PREFIX}([^./]*|.{{64,}})|[0-9a-z]{{64,}}")
+_CODE_LIKE_PATTERN: Final = re.compile(rf"{PREFIX}([^./]*|.{{64,}})|[0-9a-z]{{64,}}")
 
 
 class InvitationCode(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -58,9 +58,9 @@ def format_invitation_code(code: InvitationCode) -> str:
 
 
 def _add_prefix_and_checksum(body: str) -> str:
-    length = len(PREFIX) + _LENGTH_DIGITS + len(body) + _CHECK_DIGITS
+    length = len(PREFIX) + _LENGTH_DIGITS + len(body) + _CHECKSUM_DIGITS
     text = f"{PREFIX}{length:0{_LENGTH_DIGITS}x}{body}"
-    return text + sha256(text.encode(errors="replace")).hex()[:_CHECK_DIGITS]
+    return text + sha256(text.encode(errors="replace")).hex()[:_CHECKSUM_DIGITS]
 
 
 def _normalize_pasted_code(text: str) -> str:
@@ -70,7 +70,7 @@ def _normalize_pasted_code(text: str) -> str:
 
 def looks_like_code(text: str) -> bool:
     """Whether a text is meant as a code, even a damaged one, rather than as the name of a file."""
-    return _LOOKS_LIKE.fullmatch(_normalize_pasted_code(text)) is not None
+    return _CODE_LIKE_PATTERN.fullmatch(_normalize_pasted_code(text)) is not None
 
 
 def parse_invitation_code(pasted: str) -> InvitationCode:
@@ -79,32 +79,32 @@ def parse_invitation_code(pasted: str) -> InvitationCode:
     Raises:
         Refused: `code_wrong`.
     """
-    text, again = (
+    text, retry_hint = (
         _normalize_pasted_code(pasted),
         "Copy the entire code and try again. This attempt did not use up the invitation.",
     )
-    stated = re.match(rf"{PREFIX}([0-9a-f]{{{_LENGTH_DIGITS}}})", text)
+    length_match = re.match(rf"{PREFIX}([0-9a-f]{{{_LENGTH_DIGITS}}})", text)
     if not text.startswith(PREFIX):
         raise RequestRefusedError(
             "code_wrong",
             f"The invitation code is truncated or mistyped. It must start with {PREFIX}",
-            hint=again,
+            hint=retry_hint,
         )
-    body = text[len(PREFIX) + _LENGTH_DIGITS : -_CHECK_DIGITS]
+    body = text[len(PREFIX) + _LENGTH_DIGITS : -_CHECKSUM_DIGITS]
     # The length itself may be mistyped.
     if (
-        stated
-        and len(text) < int(stated[1], 16)
-        and not _add_prefix_and_checksum(body).endswith(text[-_CHECK_DIGITS:])
+        length_match
+        and len(text) < int(length_match[1], 16)
+        and not _add_prefix_and_checksum(body).endswith(text[-_CHECKSUM_DIGITS:])
     ):
         message = (
-            f"The invitation code is truncated. It has {len(text)} of the expected {int(stated[1], 16)}"
+            f"The invitation code is truncated. It has {len(text)} of the expected {int(length_match[1], 16)}"
             " characters."
         )
-        raise RequestRefusedError("code_wrong", message, hint=again)
+        raise RequestRefusedError("code_wrong", message, hint=retry_hint)
     if _add_prefix_and_checksum(body) != text:
         raise RequestRefusedError(
-            "code_wrong", "The invitation code is mistyped. Its checksum doesn't match.", hint=again
+            "code_wrong", "The invitation code is mistyped. Its checksum doesn't match.", hint=retry_hint
         )
     try:
         code = msgspec.msgpack.decode(

@@ -113,10 +113,10 @@ class SignedDraftNote(msgspec.Struct, frozen=True):
     request: InviteeRequest
 
 
-def decode_invitation_message(data: bytes, form: type[T]) -> T:
+def decode_invitation_message(data: bytes, message_type: type[T]) -> T:
     """Raises: ConfigError: the bytes are not of this form."""
     try:
-        return msgspec.msgpack.decode(data, type=form)
+        return msgspec.msgpack.decode(data, type=message_type)
     except (msgspec.MsgspecError, RecursionError, UnicodeError) as exc:
         raise ConfigError(f"Can't read an invitation message: {exc!s:.200}") from exc
 
@@ -134,8 +134,8 @@ _FILE_NAMES: Final[dict[type, str]] = {
 class InvitationFolder:
     """The folder of one invitation, named by the newcomer's public transport key. Each form has a file there.
 
-    The node writes `Invitation`. The inviter's command writes `Founders` and `Offer`, and holds the lock while it runs.
-    The newcomer's command writes `Signed` in its own node directory.
+    The node writes `Invitation`. The inviter's command writes `Founders` and `InvitationOffer`, and holds the lock while it runs.
+    The newcomer's command writes `SignedDraftNote` in its own node directory.
     """
 
     path: Path
@@ -164,10 +164,14 @@ class InvitationFolder:
     def is_command_running(self) -> bool:
         return is_node_process_running(self.path)
 
-    def read(self, form: type[T]) -> T | None:
+    def read(self, message_type: type[T]) -> T | None:
         """Raises: ConfigError: the file is damaged."""
-        file = self.path / _FILE_NAMES[form]
-        return decode_invitation_message(read_file(file, FRAME_BYTES_MAX)[0], form) if file.exists() else None
+        file = self.path / _FILE_NAMES[message_type]
+        return (
+            decode_invitation_message(read_file(file, FRAME_BYTES_MAX)[0], message_type)
+            if file.exists()
+            else None
+        )
 
     def write(self, value: msgspec.Struct) -> None:
         """Raises: ConfigError: the file cannot be written."""

@@ -48,15 +48,15 @@ from comity.protocol.limits import SIGNING_S_MAX
 if TYPE_CHECKING:
     from comity.node.client.governance_responses import InvitationResponse
 
-DIRECT_MAX: Final = 32
+DIRECT_INVITATIONS_MAX: Final = 32
 """Invitations at the node's own address, enough for each member of two coalitions. Ended ones make room."""
-RELAYED_MAX: Final = 4
+RELAYED_INVITATIONS_MAX: Final = 4
 """Invitations through one relay, which admits no more."""
 PENDING_S_MAX: Final = 2 * SIGNING_S_MAX
 """Seconds after the expiry in which the members can sign, and the newcomer can then fetch the file."""
-LOOK_EVERY_S: Final = 5.0
+POLL_INTERVAL_S: Final = 5.0
 """Seconds between two looks at whether an invitation has expired."""
-ANSWER_AFTER_S: Final = 0.1
+RESPONSE_DELAY_S: Final = 0.1
 """The pause before each answer, so that the holder of a code cannot keep the node busy."""
 
 
@@ -78,9 +78,9 @@ class InvitationServer:
     """The invitations of one node. `hostings` are by the id of the coalition, in hex."""
 
     home: NodeDirectory
-    hostings: Mapping[str, InvitingCoalition]
+    coalitions: Mapping[str, InvitingCoalition]
     nursery: trio.Nursery
-    _served: dict[bytes, tuple[str | None, trio.CancelScope]] = field(
+    _open_invitations: dict[bytes, tuple[str | None, trio.CancelScope]] = field(
         default_factory=dict[bytes, tuple[str | None, trio.CancelScope]]
     )
 
@@ -88,8 +88,8 @@ class InvitationServer:
         """Serve the invitations of an earlier process."""
         for path in self.home.invitations.glob("*/invitation"):
             with suppress(ConfigError, ValueError):
-                if noted := InvitationFolder(path.parent).read(Invitation):
-                    self.nursery.start_soon(self._serve, bytes.fromhex(path.parent.name), noted)
+                if invitation := InvitationFolder(path.parent).read(Invitation):
+                    self.nursery.start_soon(self._serve, bytes.fromhex(path.parent.name), invitation)
 
     async def open(self, key: bytes, until: int, coalition: str) -> InvitationResponse:
         """Open an invitation, at this node's address or at that of a connected member.
@@ -98,7 +98,7 @@ class InvitationServer:
             Refused: `not_found`: no command waits for it; `invitation_unreachable`.
         """
         folder = InvitationFolder.from_key(self.home, key)
-        if not folder.is_command_running or key in self._served:
+        if not folder.is_command_running or key in self._open_invitations:
             raise RequestRefusedError(
                 "not_found",
                 "No running command is waiting for this invitation. The node opens an invitation only once,"
@@ -106,28 +106,36 @@ class InvitationServer:
                 404,
                 "comity coalition invite",
             )
-        ways: list[tuple[str | None, bytes, tuple[str, ...]]] = [
+        routes: list[tuple[str | None, bytes, tuple[str, ...]]] = [
             (None, b"", read_card(self.home.card).addresses)
         ]
-        if (hosting := self.hostings.get(coalition)) is not None:
-            transport, service = hosting.transport, hosting.service
-            peers = await service.call(build_peer_list, service.core, hosting.addresses())
-            direct = transport.get_connected_peers().difference(transport.get_relayed_peers(), service.former)
+        if (inviting_coalition := self.coalitions.get(coalition)) is not None:
+            transport, service = inviting_coalition.transport, inviting_coalition.service
+            peers = await service.call(build_peer_list, service.core, inviting_coalition.addresses())
+            direct = transport.get_connected_peers().difference(
+                transport.get_relayed_peers(), service.former_peers
+            )
             peers.sort(key=lambda peer: peer.name not in transport.get_dialed_peers())
-            ways += [(peer.name, peer.transport_key, peer.addresses) for peer in peers if peer.name in direct]
+            routes += [
+                (peer.name, peer.transport_key, peer.addresses) for peer in peers if peer.name in direct
+            ]
         problem = (
             "The invitee can't reach this node. It has no address, and no member with an address is"
             " currently relaying for it."
         )
-        for via, via_key, addresses in sorted(ways, key=lambda way: all(map(is_local, way[2]))):
+        for via, via_key, addresses in sorted(routes, key=lambda route: all(map(is_local, route[2]))):
             if addresses and not await self._ensure_capacity(via):
                 problem = "This node has too many open invitations."
             elif addresses:
-                folder.write(noted := Invitation(until, coalition, via))
-                if await self.nursery.start(self._serve, key, noted):
-                    outer = [address for address in addresses if not is_local(address)]
-                    return {"via": via or "", "via_key": via_key.hex(), "addresses": outer or [*addresses]}
-                self._served.pop(key)[1].cancel()
+                folder.write(invitation := Invitation(until, coalition, via))
+                if await self.nursery.start(self._serve, key, invitation):
+                    remote_addresses = [address for address in addresses if not is_local(address)]
+                    return {
+                        "via": via or "",
+                        "via_key": via_key.hex(),
+                        "addresses": remote_addresses or [*addresses],
+                    }
+                self._open_invitations.pop(key)[1].cancel()
         self._remove_invitation(key)
         raise RequestRefusedError(
             "invitation_unreachable",
@@ -138,55 +146,68 @@ class InvitationServer:
 
     async def _ensure_capacity(self, via: str | None) -> bool:
         """Forget the oldest invitations that have ended, until one more fits. Return whether it does."""
-        beside = [key for key, (other, _) in self._served.items() if other == via]
-        most = DIRECT_MAX if via is None else RELAYED_MAX
-        for key in tuple(beside):
+        same_route = [key for key, (other, _) in self._open_invitations.items() if other == via]
+        limit = DIRECT_INVITATIONS_MAX if via is None else RELAYED_INVITATIONS_MAX
+        for key in tuple(same_route):
             folder = InvitationFolder.from_key(self.home, key)
-            if len(beside) >= most and not folder.is_command_running and not await self._is_pending(folder):
-                beside.remove(key)
+            if (
+                len(same_route) >= limit
+                and not folder.is_command_running
+                and not await self._is_pending(folder)
+            ):
+                same_route.remove(key)
                 self._remove_invitation(key)
                 # The relay has to free the place first.
-                await trio.sleep(ANSWER_AFTER_S)
-        return len(beside) < most
+                await trio.sleep(RESPONSE_DELAY_S)
+        return len(same_route) < limit
 
     def _remove_invitation(self, key: bytes) -> None:
-        if key in self._served:
-            self._served.pop(key)[1].cancel()
+        if key in self._open_invitations:
+            self._open_invitations.pop(key)[1].cancel()
         shutil.rmtree(InvitationFolder.from_key(self.home, key).path, ignore_errors=True)
 
     async def _serve(
-        self, key: bytes, noted: Invitation, *, task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED
+        self,
+        key: bytes,
+        invitation: Invitation,
+        *,
+        task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Answer the newcomer until the code expires, and longer if the newcomer has signed and waits."""
-        hosting = self.hostings.get(noted.coalition)
-        via, hosting = noted.via if hosting else None, hosting or next(iter(self.hostings.values()))
-        clock, folder = hosting.service.core.clock, InvitationFolder.from_key(self.home, key)
+        inviting_coalition = self.coalitions.get(invitation.coalition)
+        via, inviting_coalition = (
+            invitation.via if inviting_coalition else None,
+            inviting_coalition or next(iter(self.coalitions.values())),
+        )
+        clock, folder = inviting_coalition.service.core.clock, InvitationFolder.from_key(self.home, key)
         async with trio.open_nursery() as nursery:
-            self._served[key] = via, nursery.cancel_scope
-            answer = partial(self._handle_message, key, clock.now)
+            self._open_invitations[key] = via, nursery.cancel_scope
+            handler = partial(self._handle_message, key, clock.now)
             try:
-                task_status.started(await nursery.start(hosting.transport.serve_invitee, key, answer, via))
+                task_status.started(
+                    await nursery.start(inviting_coalition.transport.serve_invitee, key, handler, via)
+                )
             except ConfigError:
                 # The relay is no member any more.
                 task_status.started(False)
-            while clock.now() < noted.until + PENDING_S_MAX:
-                if clock.now() >= noted.until and not (
+            while clock.now() < invitation.until + PENDING_S_MAX:
+                if clock.now() >= invitation.until and not (
                     folder.is_command_running or await self._is_pending(folder)
                 ):
                     break
-                await trio.sleep(LOOK_EVERY_S)
+                await trio.sleep(POLL_INTERVAL_S)
             self._remove_invitation(key)
 
     async def _is_pending(self, folder: InvitationFolder) -> bool:
         with suppress(ComityError, OSError):
-            noted, offer = folder.read(Invitation), folder.read(InvitationOffer)
-            request = noted.request if noted else None
+            invitation, offer = folder.read(Invitation), folder.read(InvitationOffer)
+            request = invitation.request if invitation else None
             if request and offer and request.signature and not request.ended:
                 return await self._get_draft_status(offer, parse_card(request.newcomer.card)) is not None
         return False
 
     async def _handle_message(self, key: bytes, now: Callable[[], int], data: bytes) -> bytes:
-        await trio.sleep(ANSWER_AFTER_S)
+        await trio.sleep(RESPONSE_DELAY_S)
         try:
             request = decode_invitation_message(
                 data if len(data) <= REQUEST_BYTES_MAX else b"", InviteeRequest
@@ -205,28 +226,31 @@ class InvitationServer:
     ) -> InviterResponse:
         """Note the news in a request, and say how the invitation stands. The first card uses the code up."""
         # The lock is read first: the command ends only after it has proposed the draft.
-        has_command, noted, offer = (
+        has_command, invitation, offer = (
             folder.is_command_running,
             folder.read(Invitation),
             folder.read(InvitationOffer),
         )
-        if noted is None:
+        if invitation is None:
             return InviterResponse("withdrawn")
-        known, is_open = noted.request, has_command and now < noted.until
-        if known is None:
-            known = InviteeRequest(request.newcomer, edition=request.edition) if is_open else None
-        elif known.ended or replace(parse_card(known.newcomer.card), addresses=card.addresses) != card:
+        stored_request, is_open = invitation.request, has_command and now < invitation.until
+        if stored_request is None:
+            stored_request = InviteeRequest(request.newcomer, edition=request.edition) if is_open else None
+        elif (
+            stored_request.ended
+            or replace(parse_card(stored_request.newcomer.card), addresses=card.addresses) != card
+        ):
             return InviterResponse("used")
-        elif known.signature and request.ended == "joined":
-            known = msgspec.structs.replace(known, ended="joined")
-        elif not known.signature and is_open and offer and (request.signature or request.ended):
-            known = request
-        if known != noted.request:
-            folder.write(msgspec.structs.replace(noted, request=known))
-        is_signed = known is not None and bool(known.signature)
+        elif stored_request.signature and request.ended == "joined":
+            stored_request = msgspec.structs.replace(stored_request, ended="joined")
+        elif not stored_request.signature and is_open and offer and (request.signature or request.ended):
+            stored_request = request
+        if stored_request != invitation.request:
+            folder.write(msgspec.structs.replace(invitation, request=stored_request))
+        is_signed = stored_request is not None and bool(stored_request.signature)
         progress = await self._get_draft_status(offer, card) if offer and is_signed else None
         if progress is None and not (is_open or (has_command and is_signed)):
-            return InviterResponse("withdrawn" if now < noted.until or is_signed else "expired")
+            return InviterResponse("withdrawn" if now < invitation.until or is_signed else "expired")
         founders = folder.read(Founders) or Founders()
         if offer and not request.signature:
             return InviterResponse("offered", offer, founders=founders)
@@ -234,22 +258,22 @@ class InvitationServer:
 
     async def _get_draft_status(self, offer: InvitationOffer, card: Card) -> InviterResponse | None:
         """The state of the offered draft; None if the inviter has not signed it, or another draft was chosen."""
-        offered = parse_coalition_file(offer.file)
-        if offered.draft is None or offered.coalition is None:
+        offered_file = parse_coalition_file(offer.file)
+        if offered_file.draft is None or offered_file.coalition is None:
             return None
-        draft, is_chosen = offered.draft.id, False
-        if (hosting := self.hostings.get(offered.coalition.hex())) is not None:
-            core = hosting.service.core
-            listed, is_chosen = await hosting.service.call(
-                lambda: (list_proposals(core), core.holdings.has_epoch(draft))
+        draft, is_chosen = offered_file.draft.id, False
+        if (inviting_coalition := self.coalitions.get(offered_file.coalition.hex())) is not None:
+            core = inviting_coalition.service.core
+            epoch_proposals, is_chosen = await inviting_coalition.service.call(
+                lambda: (list_proposals(core), core.record_set.has_epoch(draft))
             )
-            for proposal in listed:
+            for proposal in epoch_proposals:
                 if proposal["draft"] == draft.hex():
                     is_over = proposal["state"] in ("withdrawn", "ended")
                     return InviterResponse(
                         "withdrawn" if is_over else "proposed", missing=tuple(proposal["missing"])
                     )
-        path = locate_coalition_directory(self.home, offered.coalition).coalition
+        path = locate_coalition_directory(self.home, offered_file.coalition).coalition
         file = read_coalition_file(path) if path.exists() else None
         if file is None or all(epoch.id != draft for epoch in file.epochs):
             return InviterResponse("proposed") if is_chosen else None

@@ -26,7 +26,7 @@ class JoinedCoalition:
 
     home: NodeDirectory
     file: CoalitionFile
-    belonging: CoalitionMembership
+    summary: CoalitionMembership
 
 
 def list_memberships(home: NodeDirectory) -> list[JoinedCoalition]:
@@ -41,14 +41,16 @@ def list_memberships(home: NodeDirectory) -> list[JoinedCoalition]:
     member = read_config(home.config).member if files else ""
     succeeded = {decode_epoch(file.epochs[0]).founded_from for file in files.values() if file.epochs}
     joined: list[JoinedCoalition] = []
-    for place, file in files.items():
-        part: MembershipStatus = "member"
+    for directory, file in files.items():
+        status: MembershipStatus = "member"
         if any(epoch.id in succeeded for epoch in file.epochs):
-            part = "succeeded"
-        elif place.left.exists() or member not in file.current_members:
-            part = "left"
+            status = "succeeded"
+        elif directory.left_marker.exists() or member not in file.current_members:
+            status = "left"
         joined.append(
-            JoinedCoalition(place, file, CoalitionMembership(file.name, (file.coalition or b"").hex(), part))
+            JoinedCoalition(
+                directory, file, CoalitionMembership(file.name, (file.coalition or b"").hex(), status)
+            )
         )
     return joined
 
@@ -57,11 +59,11 @@ def _read_coalition_files(
     home: NodeDirectory,
 ) -> tuple[dict[NodeDirectory, CoalitionFile], dict[NodeDirectory, ConfigError]]:
     files, errors = dict[NodeDirectory, CoalitionFile](), dict[NodeDirectory, ConfigError]()
-    for place in home.list_coalitions_including_damaged():
+    for directory in home.list_coalitions_including_damaged():
         try:
-            files[place] = read_coalition_file(place.coalition)
+            files[directory] = read_coalition_file(directory.coalition)
         except ConfigError as exc:
-            errors[place] = exc
+            errors[directory] = exc
     return files, errors
 
 
@@ -72,11 +74,17 @@ def find_unreadable_coalitions(home: NodeDirectory) -> dict[NodeDirectory, Confi
 
 def find_coalition_problems(home: NodeDirectory) -> dict[NodeDirectory, tuple[str, str]]:
     """The coalitions whose file is unreadable, or for which the node has noted a problem: name and reason of each."""
-    notes = {place: read_coverage_file(place) for place in home.list_coalitions_including_damaged()}
-    out = {place: (note.name, note.problem) for place, note in notes.items() if note and note.problem}
-    return out | {
-        place: (load_coverage(place).name, str(error))
-        for place, error in find_unreadable_coalitions(home).items()
+    coverages = {
+        directory: read_coverage_file(directory) for directory in home.list_coalitions_including_damaged()
+    }
+    problems = {
+        directory: (coverage.name, coverage.problem)
+        for directory, coverage in coverages.items()
+        if coverage and coverage.problem
+    }
+    return problems | {
+        directory: (load_coverage(directory).name, str(error))
+        for directory, error in find_unreadable_coalitions(home).items()
     }
 
 
@@ -86,21 +94,21 @@ def list_all_coalitions(home: NodeDirectory) -> dict[NodeDirectory, CoalitionMem
     Raises:
         ConfigError: as `memberships`.
     """
-    by_place = {membership.home: membership.belonging for membership in list_memberships(home)}
-    for place in home.list_coalitions_including_damaged():
-        if place not in by_place:
-            reach = load_coverage(place)
-            by_place[place] = CoalitionMembership(
-                reach.name, reach.coalition, "left" if place.left.exists() else "member"
+    by_directory = {membership.home: membership.summary for membership in list_memberships(home)}
+    for directory in home.list_coalitions_including_damaged():
+        if directory not in by_directory:
+            coverage = load_coverage(directory)
+            by_directory[directory] = CoalitionMembership(
+                coverage.name, coverage.coalition, "left" if directory.left_marker.exists() else "member"
             )
-    return by_place
+    return by_directory
 
 
 def list_active_memberships(home: NodeDirectory) -> list[JoinedCoalition]:
     """The coalitions of a home that the organization takes part in, or else all."""
     joined = list_memberships(home)
-    parts = filter_active_coalitions([membership.belonging for membership in joined])
-    return [membership for membership in joined if membership.belonging in parts]
+    active = filter_active_coalitions([membership.summary for membership in joined])
+    return [membership for membership in joined if membership.summary in active]
 
 
 def resolve_coalition(home: NodeDirectory, named: str = "") -> tuple[NodeDirectory, str]:
@@ -118,10 +126,10 @@ def resolve_coalition(home: NodeDirectory, named: str = "") -> tuple[NodeDirecto
     try:
         choice = select_coalition(list(homes.values()), named)
     except RequestRefusedError as exc:
-        return replace(home, undecided=exc), named
-    place = next(place for place in homes if homes[place] == choice)
+        return replace(home, selection_error=exc), named
+    directory = next(directory for directory in homes if homes[directory] == choice)
     # Without a name the node chooses: it also finds what belongs to a coalition that the organization has left.
-    return place, (choice.coalition or named) if named else ""
+    return directory, (choice.coalition or named) if named else ""
 
 
 def locate_coalition_directory(home: NodeDirectory, coalition: bytes) -> NodeDirectory:
@@ -131,9 +139,9 @@ def locate_coalition_directory(home: NodeDirectory, coalition: bytes) -> NodeDir
         ConfigError: the home has as many coalitions as it may have; or a coalition file cannot be read.
     """
     first = NodeDirectory(home.path)
-    further = NodeDirectory(home.path, coalition.hex()[:32])
-    if further in home.list_coalitions_including_damaged():
-        return further
+    additional = NodeDirectory(home.path, coalition.hex()[:32])
+    if additional in home.list_coalitions_including_damaged():
+        return additional
     if _can_store_coalition(first, coalition):
         return first
     if len(home.list_coalitions()) >= COALITIONS_MAX:
@@ -141,7 +149,7 @@ def locate_coalition_directory(home: NodeDirectory, coalition: bytes) -> NodeDir
             f"{home.path} already has the maximum of {COALITIONS_MAX} coalitions. Use a different node"
             " directory."
         )
-    return further
+    return additional
 
 
 def _can_store_coalition(first: NodeDirectory, coalition: bytes) -> bool:
@@ -149,8 +157,8 @@ def _can_store_coalition(first: NodeDirectory, coalition: bytes) -> bool:
     try:
         return read_coalition_file(first.coalition).coalition == coalition
     except ConfigError:
-        if (note := read_coverage_file(first)) is not None:
-            return note.coalition == coalition.hex()
+        if (coverage := read_coverage_file(first)) is not None:
+            return coverage.coalition == coalition.hex()
         if first.coalition.exists():
             raise
         return True
@@ -163,13 +171,13 @@ def require_unique_coalition_name(home: NodeDirectory, file: CoalitionFile) -> N
         ConfigError: another coalition has its name, and it is not the successor of that one.
     """
     genesis = file.epochs[0] if file.epochs else file.draft
-    before = decode_epoch(genesis).founded_from if genesis is not None else None
+    predecessor_epoch = decode_epoch(genesis).founded_from if genesis is not None else None
     joined = list_memberships(home)
     if any(other.file.coalition == file.coalition for other in joined):
         return
     for membership in joined:
-        is_before = any(epoch.id == before for epoch in membership.file.epochs)
-        if (membership.file.name, membership.belonging.part) == (file.name, "member") and not is_before:
+        is_predecessor = any(epoch.id == predecessor_epoch for epoch in membership.file.epochs)
+        if (membership.file.name, membership.summary.part) == (file.name, "member") and not is_predecessor:
             raise ConfigError(
                 f"This node already belongs to another coalition named {file.name!r:.80}. Ask for a draft"
                 " with a different name, or leave that coalition first."

@@ -78,13 +78,13 @@ def _merge_epochs(copies: Sequence[CoalitionFileCopy]) -> dict[int, SignedRecord
     for copy in copies:
         for record in filter(None, (*copy.file.epochs, copy.file.draft)):
             number = record.header.number
-            source, known = by_number.get(number, (copy.source, record))
-            if known.id != record.id:
+            source, existing = by_number.get(number, (copy.source, record))
+            if existing.id != record.id:
                 raise ConfigError(
                     f"{copy.source} and {source} contain different versions of epoch {number}. Agree on one"
                     " draft, and have every member sign a copy of it."
                 )
-            by_number[number] = (source, merge_signatures(known, record))
+            by_number[number] = (source, merge_signatures(existing, record))
     return {number: record for number, (_, record) in by_number.items()}
 
 
@@ -94,25 +94,25 @@ def _merge_non_epoch_records(copies: Sequence[CoalitionFileCopy]) -> list[Signed
     A member that signs two copies certifies its node in both. Both records say the same, and neither would count
     beside the other. Records without a name, such as commits, have no such rivals.
     """
-    kept: dict[tuple[str, str, str, int], SignedRecord] = {}
-    nameless: dict[bytes, SignedRecord] = {}
+    named_records: dict[tuple[str, str, str, int], SignedRecord] = {}
+    unnamed_records: dict[bytes, SignedRecord] = {}
     for record in sorted((r for copy in copies for r in copy.file.records), key=lambda r: r.id):
         header = record.header
         if header.kind != "epoch" and not header.name:
-            nameless[record.id] = record
+            unnamed_records[record.id] = record
         elif header.kind != "epoch":
-            kept.setdefault((header.member, header.kind, header.name, header.number), record)
+            named_records.setdefault((header.member, header.kind, header.name, header.number), record)
     for copy in copies:
         for record in copy.file.get_records_by_kind("node_certificate"):
             header = record.header
-            other = kept[header.member, header.kind, header.name, header.number]
+            other = named_records[header.member, header.kind, header.name, header.number]
             if _get_certified_keys(other) != _get_certified_keys(record):
                 raise ConfigError(
                     f"{copy.source} and another file certify different keys for {header.name} under the same"
                     f" certificate number ({header.number}). Ask {header.member} to confirm which file is"
                     " correct and sign that file again."
                 )
-    return [*kept.values(), *nameless.values()]
+    return [*named_records.values(), *unnamed_records.values()]
 
 
 def _get_certified_keys(record: SignedRecord) -> tuple[Any, ...]:
@@ -125,21 +125,21 @@ def _merge_members(copies: Sequence[CoalitionFileCopy]) -> tuple[MemberEntry, ..
     by_id: dict[str, MemberEntry] = {}
     for copy in copies:
         for entry in copy.file.members:
-            known = by_id.get(entry.id, entry)
-            if (known.keys, known.namespaces) != (entry.keys, entry.namespaces):
+            existing = by_id.get(entry.id, entry)
+            if (existing.keys, existing.namespaces) != (entry.keys, entry.namespaces):
                 raise ConfigError(
                     f"{copy.source} and another file list different keys or namespaces for {entry.id}."
                 )
-            nodes = {node.node: node for node in known.nodes}
+            nodes = {node.node: node for node in existing.nodes}
             for node in entry.nodes:
                 nodes[node.node] = _merge_node_entries(copy.source, nodes.get(node.node, node), node)
             by_id[entry.id] = MemberEntry(entry.id, entry.keys, entry.namespaces, tuple(nodes.values()))
     return tuple(by_id.values())
 
 
-def _merge_node_entries(source: str, known: NodeEntry, node: NodeEntry) -> NodeEntry:
+def _merge_node_entries(source: str, existing: NodeEntry, node: NodeEntry) -> NodeEntry:
     """A node with the addresses of both entries."""
-    if (known.key, known.transport_key) != (node.key, node.transport_key):
+    if (existing.key, existing.transport_key) != (node.key, node.transport_key):
         raise ConfigError(f"{source} and another file list different keys for {node.node}.")
-    addresses = tuple(dict.fromkeys((*known.addresses, *node.addresses)))
+    addresses = tuple(dict.fromkeys((*existing.addresses, *node.addresses)))
     return NodeEntry(node.node, node.key, node.transport_key, addresses)

@@ -34,13 +34,13 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.toml_document import KeyPath, TomlDocument, suggest_closest_name
 
-_NEAR: Final = 0.75
+_SIMILARITY_MIN: Final = 0.75
 """How alike a part of a path and a misspelling of it are, by difflib's ratio."""
 
 
-def require_members(option: str, named: Iterable[str], members: Sequence[str]) -> None:
+def require_members(option: str, names: Iterable[str], members: Sequence[str]) -> None:
     """Raises: ConfigError: a name is not a member. The message suggests the nearest member."""
-    for name in named:
+    for name in names:
         if name not in members:
             raise ConfigError(
                 f"{option}: {name} is not a member of the coalition; {suggest_closest_name(name, members)}"
@@ -51,7 +51,7 @@ def check_policy_names(
     policies: Sequence[Path],
     taxonomy: Path | None,
     members: Sequence[Member] | None = None,
-    in_force: Taxonomy | None = None,
+    active_taxonomy: Taxonomy | None = None,
 ) -> list[FileWarning]:
     """Names and entries without effect, in files that are otherwise valid.
 
@@ -67,14 +67,14 @@ def check_policy_names(
     names = [member.id for member in members or ()]
     sources = [read_policy(path) for path in policies]
     bodies = [source.policy for source in sources]
-    published = _list_class_names(read_taxonomy(taxonomy) if taxonomy else in_force)
-    warnings += (doubt for source in sources for doubt in source.lines.warnings)
+    class_names = _list_class_names(read_taxonomy(taxonomy) if taxonomy else active_taxonomy)
+    warnings += (finding for source in sources for finding in source.lines.warnings)
     for path, body in zip(policies, bodies, strict=True):
         document = read_toml(path, FILE_BYTES_MAX)
         others = [other for other in bodies if other is not body]
-        doubts = lint_classification(body, _collect_namespaces(members), others)
-        doubts += lint_pooled_tables(body, bodies, names, published)
-        warnings += [build_key_warning(document, d.key, d.code, d.message, d.hint) for d in doubts]
+        findings = lint_classification(body, _collect_namespaces(members), others)
+        findings += lint_pooled_tables(body, bodies, names, class_names)
+        warnings += [build_key_warning(document, d.key, d.code, d.message, d.hint) for d in findings]
         if members is not None:
             warnings += _check_member_names(
                 document, ("observers",), document.values.get("observers", ()), names
@@ -84,7 +84,7 @@ def check_policy_names(
                 warnings += _check_member_names(document, key, set(release.recipients) - {EVERYBODY}, names)
     if taxonomy is not None:
         for path, body in zip(policies, bodies, strict=True):
-            warnings += _check_approval_classes(read_toml(path, FILE_BYTES_MAX), body, published)
+            warnings += _check_approval_classes(read_toml(path, FILE_BYTES_MAX), body, class_names)
     if taxonomy is not None and members is not None:
         document = read_toml(taxonomy, FILE_BYTES_MAX)
         for index, entry in enumerate(document.values["classes"]):
@@ -104,29 +104,29 @@ def find_misspelled_patterns(files: Sequence[Path], assets: Iterable[str]) -> li
     known: defaultdict[tuple[object, ...], set[str]] = defaultdict(set)
     for parts in {AssetName.from_id(asset).parts for asset in assets}:
         for end in range(1, len(parts) + 1):
-            for place in range(end):
-                known[parts[:place], parts[place + 1 : end], end == len(parts)].add(parts[place])
-    listed = [
+            for position in range(end):
+                known[parts[:position], parts[position + 1 : end], end == len(parts)].add(parts[position])
+    patterns_by_file = [
         (file, [AssetName.from_id(rule.pattern) for rule in read_policy(file).policy.assets])
         for file in files
     ]
-    named = {pattern.path for _, patterns in listed for pattern in patterns}
+    policy_paths = {pattern.path for _, patterns in patterns_by_file for pattern in patterns}
     return [
         build_key_warning(
             read_toml(file, FILE_BYTES_MAX),
             ("assets", index, "pattern"),
             "pattern_unmatched",
             f"{pattern.id} doesn't match any asset known to the node",
-            f"did you mean {pattern.member}/{meant}?",
+            f"did you mean {pattern.member}/{suggestion}?",
         )
-        for file, patterns in listed
+        for file, patterns in patterns_by_file
         for index, pattern in enumerate(patterns)
-        if (meant := _suggest_path(pattern, known, named))
+        if (suggestion := _suggest_path(pattern, known, policy_paths))
     ]
 
 
 def _suggest_path(
-    pattern: AssetName, known: Mapping[tuple[object, ...], set[str]], named: Collection[str]
+    pattern: AssetName, known: Mapping[tuple[object, ...], set[str]], policy_paths: Collection[str]
 ) -> str:
     """The path that a pattern probably means; empty if the pattern matches a known asset, or is like none."""
     parts = pattern.parts
@@ -134,15 +134,15 @@ def _suggest_path(
     path = parts[: len(parts) - len(wildcard)]
     if not any(path) or path[-1] in known.get((path[:-1], (), not wildcard), ()):
         return ""
-    for place, part in enumerate(path):
-        before, after = path[:place], path[place + 1 :]
+    for position, part in enumerate(path):
+        before, after = path[:position], path[position + 1 :]
         choices = {
-            candidate: whole
+            candidate: full_path
             for candidate in known.get((before, after, not wildcard), ())
-            if (whole := "/".join((*before, candidate, *after, *wildcard))) not in named
+            if (full_path := "/".join((*before, candidate, *after, *wildcard))) not in policy_paths
         }
-        if near := difflib.get_close_matches(part, sorted(choices), n=1, cutoff=_NEAR):
-            return choices[near[0]]
+        if matches := difflib.get_close_matches(part, sorted(choices), n=1, cutoff=_SIMILARITY_MIN):
+            return choices[matches[0]]
     return ""
 
 
@@ -159,10 +159,11 @@ def check_epoch_policies(file: CoalitionFile, epoch: SignedRecord | None = None)
     names, classes = [member.id for member in members], _list_class_names(get_epoch_taxonomy(file, epoch))
     for name, body in policies.items():
         others = [other for other in policies.values() if other is not body]
-        doubts = lint_classification(body, _collect_namespaces(members), others)
-        doubts += lint_pooled_tables(body, policies.values(), names, classes)
+        findings = lint_classification(body, _collect_namespaces(members), others)
+        findings += lint_pooled_tables(body, policies.values(), names, classes)
         warnings += [
-            build_file_warning(f"policy {name}", doubt.code, doubt.message, doubt.hint) for doubt in doubts
+            build_file_warning(f"policy {name}", finding.code, finding.message, finding.hint)
+            for finding in findings
         ]
     return warnings
 
@@ -176,12 +177,12 @@ def _check_member_connectivity(file: CoalitionFile) -> list[FileWarning]:
     )
     nodes = {entry.id: entry.nodes for entry in file.members}
     addresses = {member: [a for node in nodes.get(member, ()) for a in node.addresses] for member in members}
-    is_known = (
+    is_unchanged_local_setup = (
         members == set(file.current_members)
         and any(addresses.values())
         and not find_dialable_members(addresses)
     )
-    return [] if is_known else check_connectivity(addresses)
+    return [] if is_unchanged_local_setup else check_connectivity(addresses)
 
 
 def lint_epoch_rules(file: CoalitionFile) -> list[FileWarning]:
@@ -215,11 +216,11 @@ def _collect_namespaces(members: Iterable[Member] | None) -> frozenset[str] | No
 
 
 def _check_member_names(
-    document: TomlDocument, key: KeyPath, named: Iterable[str], members: Sequence[str]
+    document: TomlDocument, key: KeyPath, names: Iterable[str], members: Sequence[str]
 ) -> Iterator[FileWarning]:
-    for name in named:
+    for name in names:
         if name not in members:
-            only = (
+            consequence = (
                 ", so it can only receive data that is transferred to one of its own coalitions"
                 if "recipients" in key
                 else ""
@@ -228,7 +229,7 @@ def _check_member_names(
                 document,
                 key,
                 "unknown_member",
-                f"{name} is not a member{only}",
+                f"{name} is not a member{consequence}",
                 suggest_closest_name(name, members),
             )
 

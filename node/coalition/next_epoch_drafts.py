@@ -41,7 +41,7 @@ from comity.protocol.bodies.governance import Epoch, Member, PublicKey, Taxonomy
 from comity.protocol.decision_inputs.editions import Edition, select_engine
 from comity.protocol.errors import ConfigError
 
-BALLOTS_FROM: Final = 4
+BALLOT_MEMBERS_MIN: Final = 4
 """Members from which on ballots help. In a smaller coalition all have to agree, and their organization keys do that
 without any node, so that a lost node never stops it."""
 KEYS_MAX: Final = 8
@@ -69,7 +69,7 @@ class EpochChanges(TypedDict, total=False):
 
 
 def draft_next_epoch(
-    file: CoalitionFile, author: SigningIdentity, now: int, **changes: Unpack[EpochChanges]
+    file: CoalitionFile, identity: SigningIdentity, now: int, **changes: Unpack[EpochChanges]
 ) -> CoalitionFile:
     """Draft the next epoch of a founded coalition: with other members, another taxonomy or other policies.
 
@@ -88,72 +88,77 @@ def draft_next_epoch(
         )
     newest = file.epochs[-1]
     before, number = decode_epoch(newest), newest.header.number + 1
-    listed = _build_member_entries(file, author, changes)
-    wanted = _compute_next_members(before, changes)
+    entries = _build_member_entries(file, identity, changes)
+    next_members = _compute_next_members(before, changes)
     taxonomy, policies = changes.get("taxonomy"), changes.get("policies") or ()
-    parts: dict[str, Any] = {
+    epoch_fields: dict[str, Any] = {
         "salt": NO_SALT,
         "started": max(now, before.started),
         "previous": newest.id,
-        "members": tuple(listed[member].to_member() for member in wanted),
+        "members": tuple(entries[member].to_member() for member in next_members),
         "certificate": "ballot" if before.ballot_keys else "unanimous",
         # The members raised the quorum for a coalition of the old size. Nobody has asked for that in the new one.
-        "quorum": before.quorum if len(wanted) == len(before.members) else 0,
+        "quorum": before.quorum if len(next_members) == len(before.members) else 0,
         "publishers": tuple(
             sorted(set(changes.get("publishers", before.publishers)) - {changes.get("without", "")})
         ),
         **_compute_next_engines(before, upgrade=changes.get("upgrade", False)),
     }
-    if changes.get("ballots") and len(wanted) < BALLOTS_FROM:
+    if changes.get("ballots") and len(next_members) < BALLOT_MEMBERS_MIN:
         raise ConfigError(
-            f"Ballots require at least {BALLOTS_FROM} members. In a smaller coalition, a quorum already"
+            f"Ballots require at least {BALLOT_MEMBERS_MIN} members. In a smaller coalition, a quorum already"
             " consists of all members."
         )
     if changes.get("ballots") and before.ballot_keys and not changes.get("upgrade"):
         raise ConfigError("The coalition already uses ballots, so there is nothing to change.")
-    parts |= {BALLOT_KEYS: (), "critical": tuple(name for name in before.critical if name != BALLOT_KEYS)}
-    if (changes.get("ballots") or before.ballot_keys) and len(wanted) >= BALLOTS_FROM:
+    epoch_fields |= {
+        BALLOT_KEYS: (),
+        "critical": tuple(name for name in before.critical if name != BALLOT_KEYS),
+    }
+    if (changes.get("ballots") or before.ballot_keys) and len(next_members) >= BALLOT_MEMBERS_MIN:
         voter = changes.get("voter")
-        chosen = {author.member: voter} if voter is not None else {}
-        parts |= {
-            BALLOT_KEYS: tuple(_choose_next_ballot_key(listed[member], before, chosen) for member in wanted),
+        chosen_keys = {identity.member: voter} if voter is not None else {}
+        epoch_fields |= {
+            BALLOT_KEYS: tuple(
+                _choose_next_ballot_key(entries[member], before, chosen_keys) for member in next_members
+            ),
             "critical": tuple(sorted({*before.critical, BALLOT_KEYS})),
         }
     if taxonomy is not None:
-        parts["taxonomy"] = compute_body_digest(taxonomy)
+        epoch_fields["taxonomy"] = compute_body_digest(taxonomy)
     if changes.get("policies") is not None:
-        parts["policies"] = compute_policy_digests(policies)
-    require_supported_policies(policies, parts["engines"])
-    parts["suites"] = _compute_next_suites(before, parts["members"])
-    draft = sign_epoch(author, msgspec.structs.replace(before, **parts), now, number=number)
-    records = sign_policy_records(author, taxonomy, policies, now, number=number)
-    return CoalitionFile(file.name, now, tuple(listed.values()), (*file.records, *records), draft)
+        epoch_fields["policies"] = compute_policy_digests(policies)
+    require_supported_policies(policies, epoch_fields["engines"])
+    epoch_fields["suites"] = _compute_next_suites(before, epoch_fields["members"])
+    draft = sign_epoch(identity, msgspec.structs.replace(before, **epoch_fields), now, number=number)
+    records = sign_policy_records(identity, taxonomy, policies, now, number=number)
+    return CoalitionFile(file.name, now, tuple(entries.values()), (*file.records, *records), draft)
 
 
 def _build_member_entries(
-    file: CoalitionFile, author: SigningIdentity, changes: EpochChanges
+    file: CoalitionFile, identity: SigningIdentity, changes: EpochChanges
 ) -> dict[str, MemberEntry]:
     """The organizations of the file and the new ones, by their ids."""
-    listed = {entry.id: entry for entry in file.members}
-    listed |= {card.member: card.to_member_entry() for card in changes.get("cards", ())}
+    entries = {entry.id: entry for entry in file.members}
+    entries |= {card.member: card.to_member_entry() for card in changes.get("cards", ())}
     if keys := changes.get("keys"):
-        listed[author.member] = replace(listed[author.member], keys=keys)
-    return listed
+        entries[identity.member] = replace(entries[identity.member], keys=keys)
+    return entries
 
 
 def _compute_next_members(before: Epoch, changes: EpochChanges) -> list[str]:
     """Raises: ConfigError: a newcomer is a member already, or the leaving organization is no member or the last one."""
-    present, leaving = {member.id for member in before.members}, changes.get("without", "")
-    coming = {card.member for card in changes.get("cards", ())}
-    if already := coming & present:
-        raise ConfigError(f"{min(already)} is already a member.")
-    if leaving and leaving not in present:
-        raise ConfigError(f"{leaving} is not a member. The members are: {', '.join(sorted(present))}")
-    if present == {leaving}:
+    current, leaving = {member.id for member in before.members}, changes.get("without", "")
+    joining = {card.member for card in changes.get("cards", ())}
+    if duplicates := joining & current:
+        raise ConfigError(f"{min(duplicates)} is already a member.")
+    if leaving and leaving not in current:
+        raise ConfigError(f"{leaving} is not a member. The members are: {', '.join(sorted(current))}")
+    if current == {leaving}:
         raise ConfigError(
             "The last member can't leave a coalition. To shut down the coalition, stop that member's node."
         )
-    return sorted((present | coming) - {leaving})
+    return sorted((current | joining) - {leaving})
 
 
 def _compute_next_suites(before: Epoch, members: Sequence[Member]) -> tuple[str, ...]:
@@ -185,12 +190,14 @@ def get_ballot_key(epoch: Epoch, member: str) -> PublicKey | None:
     return dict(keys).get(member)
 
 
-def _choose_next_ballot_key(entry: MemberEntry, before: Epoch, chosen: Mapping[str, PublicKey]) -> PublicKey:
+def _choose_next_ballot_key(
+    entry: MemberEntry, before: Epoch, chosen_keys: Mapping[str, PublicKey]
+) -> PublicKey:
     """The key that a member has chosen, else its ballot key so far, else the key of its first node.
 
     Only the member itself can choose another key, because it has to sign that.
     """
-    key = chosen.get(entry.id, get_ballot_key(before, entry.id))
+    key = chosen_keys.get(entry.id, get_ballot_key(before, entry.id))
     if key is not None:
         return key
     if not entry.nodes:
@@ -201,7 +208,7 @@ def _choose_next_ballot_key(entry: MemberEntry, before: Epoch, chosen: Mapping[s
 
 
 def load_organization_keys(
-    places: Sequence[Path | SigningDevice], passphrase: PassphraseCallback
+    sources: Sequence[Path | SigningDevice], passphrase: PassphraseCallback
 ) -> tuple[tuple[PublicKey, ...], Signer | None]:
     """The public keys of some files and devices, and the first key among them that can sign; None if there is none.
 
@@ -210,14 +217,14 @@ def load_organization_keys(
     """
     public: list[PublicKey] = []
     private: Signer | None = None
-    for place in places:
-        if isinstance(place, SigningDevice):
-            key: Signer = place
-        elif is_public_key_file(place):
-            public.append(load_public_key(place))
+    for source in sources:
+        if isinstance(source, SigningDevice):
+            key: Signer = source
+        elif is_public_key_file(source):
+            public.append(load_public_key(source))
             continue
         else:
-            key = load_key(place, passphrase=passphrase(place) if is_encrypted(place) else None)
+            key = load_key(source, passphrase=passphrase(source) if is_encrypted(source) else None)
         public.append(key.public_key)
         private = private or key
     return tuple(public), private
@@ -225,7 +232,7 @@ def load_organization_keys(
 
 def draft_key_change(
     file: CoalitionFile,
-    author: SigningIdentity,
+    identity: SigningIdentity,
     now: int,
     *,
     add: Sequence[PublicKey],
@@ -244,44 +251,44 @@ def draft_key_change(
         ConfigError: nothing would change, no key or too many would be left, a key to drop is unknown, or the new key
             has to sign and is not here.
     """
-    before = file.get_member_keys(author.member)
+    before = file.get_member_keys(identity.member)
     unknown = [compute_key_id(key).hex()[:16] for key in drop if key not in before]
     if unknown:
-        raise ConfigError(f"The latest epoch doesn't list key {unknown[0]} for {author.member}.")
+        raise ConfigError(f"The latest epoch doesn't list key {unknown[0]} for {identity.member}.")
     keys = (*(key for key in before if key not in drop), *(key for key in add if key not in before))
     if not 1 <= len(keys) <= KEYS_MAX:
         raise ConfigError(
-            f"An organization must have 1 to {KEYS_MAX} keys, but {author.member} would have {len(keys)}."
+            f"An organization must have 1 to {KEYS_MAX} keys, but {identity.member} would have {len(keys)}."
         )
     newest = decode_epoch(file.epochs[-1]) if file.epochs else None
     is_voter_new = newest is not None and newest.ballot_keys and voter not in (None, *newest.ballot_keys)
     if keys == before and not is_voter_new:
-        raise ConfigError(f"{author.member} already has exactly these keys, so there is nothing to change.")
+        raise ConfigError(f"{identity.member} already has exactly these keys, so there is nothing to change.")
     if (
-        author.signer.public_key not in keys
+        identity.signer.public_key not in keys
         and signer is not None
         and signer.public_key in set(before) & set(keys)
     ):
         # A node keeps one signature of each member, so two keys that are both in force must not both sign.
-        author = replace(author, signer=signer)
-    drafted = draft_next_epoch(file, author, now, keys=keys, voter=voter)
-    if author.signer.public_key not in keys and drafted.draft is not None:
+        identity = replace(identity, signer=signer)
+    draft_file = draft_next_epoch(file, identity, now, keys=keys, voter=voter)
+    if identity.signer.public_key not in keys and draft_file.draft is not None:
         if signer is None or signer.public_key not in keys:
             raise ConfigError(
                 "You are removing the key that signs this change, so a new key must also sign it. Pass the"
                 " new key's private key file or key address to --add."
             )
-        drafted = replace(drafted, draft=add_signature(drafted.draft, signer))
-    return finalize_draft_if_signed(drafted)
+        draft_file = replace(draft_file, draft=add_signature(draft_file.draft, signer))
+    return finalize_draft_if_signed(draft_file)
 
 
-def update_card_key(held: CoalitionFile, newer: CoalitionFile, card: Card) -> Card:
+def update_card_key(current_file: CoalitionFile, newer_file: CoalitionFile, card: Card) -> Card:
     """The card of a home, with the organization key that a newer epoch gives.
 
     The organization has signed that epoch with a key that it had before. If the key on the card never belonged to the
     organization, the card stays as it is. A later check refuses it.
     """
-    before, after = held.get_member_keys(card.member), newer.get_member_keys(card.member)
+    before, after = current_file.get_member_keys(card.member), newer_file.get_member_keys(card.member)
     if card.organization_key in after or card.organization_key not in before or not after:
         return card
     return replace(card, organization_key=next((key for key in after if key not in before), after[0]))

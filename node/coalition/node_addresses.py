@@ -28,25 +28,25 @@ def get_published_addresses(core: CoalitionCore) -> dict[str, tuple[str, ...]]:
 
 
 def merge_addresses(
-    listed: Mapping[str, tuple[str, ...]], stated: Mapping[str, tuple[str, ...]]
+    listed: Mapping[str, tuple[str, ...]], published: Mapping[str, tuple[str, ...]]
 ) -> dict[str, tuple[str, ...]]:
     """The addresses that a coalition file lists, and after them those that each node states."""
     return {
-        node: tuple(dict.fromkeys((*listed.get(node, ()), *stated.get(node, ()))))[:ADDRESSES_MAX]
-        for node in listed.keys() | stated.keys()
+        node: tuple(dict.fromkeys((*listed.get(node, ()), *published.get(node, ()))))[:ADDRESSES_MAX]
+        for node in listed.keys() | published.keys()
     }
 
 
-def select_addresses_to_store(listed: tuple[str, ...], stated: tuple[str, ...] | None) -> tuple[str, ...]:
+def select_addresses_to_store(listed: tuple[str, ...], published: tuple[str, ...] | None) -> tuple[str, ...]:
     """The addresses of a node for the coalition file, by which drafts tell who can meet.
 
     Listed addresses stay unless the node has withdrawn its own. If they are all loopback, better ones are added.
     """
-    if stated is None:
+    if published is None:
         return listed
-    if all(map(is_local, listed)) and not all(map(is_local, stated)):
-        return (*stated, *listed)[:ADDRESSES_MAX]
-    return stated and (listed or stated[:ADDRESSES_MAX])
+    if all(map(is_local, listed)) and not all(map(is_local, published)):
+        return (*published, *listed)[:ADDRESSES_MAX]
+    return published and (listed or published[:ADDRESSES_MAX])
 
 
 def publish_addresses(core: CoalitionCore, addresses: tuple[str, ...]) -> None:
@@ -54,36 +54,36 @@ def publish_addresses(core: CoalitionCore, addresses: tuple[str, ...]) -> None:
 
     Without an address, the record before ends.
     """
-    author, now = core.identity.author, core.clock.now()
-    certificate = core.holdings.get(author.authority, NodeCertificate)
+    identity, now = core.identity.signing_identity, core.clock.now()
+    certificate = core.record_set.get(identity.authority, NodeCertificate)
     if (
         certificate is None
         or core.is_disk_reverted
-        or core.identity.member not in core.holdings.epoch.members
+        or core.identity.member not in core.record_set.epoch.members
     ):
         return
-    stated = _find_latest_address_records(core).get(core.identity.node)
+    published = _find_latest_address_records(core).get(core.identity.node)
     until = certificate.body.not_after
     if not addresses:
-        if stated is None or stated.body.not_after <= now:
+        if published is None or published.body.not_after <= now:
             return
-        addresses, until = stated.body.addresses, now
-    if stated is None or (stated.body.addresses, stated.body.not_after) != (addresses, until):
+        addresses, until = published.body.addresses, now
+    if published is None or (published.body.addresses, published.body.not_after) != (addresses, until):
         body = Address(salt=NO_SALT, addresses=addresses, not_after=until)
         # The time is a number that a restored node has not used.
-        number = max(now, stated.header.number + 1) if stated is not None else now
-        core.publish([author.create_record("address", body, now, name="address", number=number)])
+        number = max(now, published.header.number + 1) if published is not None else now
+        core.publish([identity.create_record("address", body, now, name="address", number=number)])
 
 
 def _find_latest_address_records(core: CoalitionCore) -> dict[str, VerifiedRecord[Address]]:
     """The record of each node with the highest number. Records with the same number do not count."""
     by_node: dict[str, VerifiedRecord[Address]] = {}
-    for record in core.holdings.list_by_type(Address):
-        certificate = core.holdings.get(record.authority, NodeCertificate)
-        if certificate is None or core.holdings.state.find_conflicting_records(record):
+    for record in core.record_set.list_by_type(Address):
+        certificate = core.record_set.get(record.authority, NodeCertificate)
+        if certificate is None or core.record_set.state.find_conflicting_records(record):
             continue
-        before = by_node.get(certificate.body.node)
-        if before is None or before.header.number < record.header.number:
+        latest = by_node.get(certificate.body.node)
+        if latest is None or latest.header.number < record.header.number:
             by_node[certificate.body.node] = record
     return by_node
 

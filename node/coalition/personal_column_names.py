@@ -14,8 +14,8 @@ from unicodedata import combining, normalize
 
 from comity.protocol.serialization.name_escaping import split_asset_name
 
-_WORDS: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[^\W\d_A-Za-z]+")
-_BEHIND: Final = frozenset(
+_WORD_PATTERN: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[^\W\d_A-Za-z]+")
+_IGNORED_SUFFIXES: Final = frozenset(
     (
         "home",
         "main",
@@ -32,16 +32,16 @@ _BEHIND: Final = frozenset(
     )
 )
 """Words that may follow the personal word, as in `email_primary`."""
-_COUNTED: Final = frozenset(("count", "has", "is", "num", "opted", "total", "verified"))
+_COUNT_OR_FLAG_WORDS: Final = frozenset(("count", "has", "is", "num", "opted", "total", "verified"))
 """Words that make another thing of the column, as in `has_email`."""
-_SOMEBODY: Final = (
+_PERSON_ROLES: Final = (
     "(applicant|author|client|contact|customer|donor|employee|guest|holder|instructor|member|passenger|patient|payer|person"
     "|student|user)"
 )
-_PART: Final = "( (address|line|name|street|postal code|zip( code)?))?"
+_ADDRESS_PART: Final = "( (address|line|name|street|postal code|zip( code)?))?"
 """A part of an address."""
 
-_CLEAR: Final[Mapping[str, str]] = {
+_UNAMBIGUOUS_NAMES: Final[Mapping[str, str]] = {
     "an email address": (
         "e ?mail( ?(address|adresse|adres|addr|id))?|mail ?(address|adresse)|courriel"
         "|correo( electronico)?|posta elettronica|e ?post(adress)?|メール(アドレス)?|邮箱|电子邮件"
@@ -54,7 +54,7 @@ _CLEAR: Final[Mapping[str, str]] = {
     ),
     "a person's name": (
         "(first|last|middle|maiden|given|family|fore|sur|nick|birth|user) ?name|name (first|last)"
-        f"|{_SOMEBODY} (full |preferred )?name"
+        f"|{_PERSON_ROLES} (full |preferred )?name"
         "|surname|lname|fname|(vor|nach|zu|familien|geburts|kunden|patienten|mitarbeiter|benutzer)name"
         "|prenom|nom (de )?famille|nom (du )?(client|patient)|apellidos?|primer apellido|nome completo"
         "|nombre completo|cognome|sobrenome|apelido|(voor|achter|klant)naam|(for|efter|etter)na(m|v)n"
@@ -66,8 +66,9 @@ _CLEAR: Final[Mapping[str, str]] = {
         "|fodelse(datum|dag)|data urodzenia|生年月日|出生日期|дата рождения"
     ),
     "a postal address": (
-        f"((home|street|postal|mailing|billing|shipping|residential|delivery) ?address|{_SOMEBODY} address){_PART}"
-        f"|{_SOMEBODY} (zip( code)?|postal code)"
+        f"((home|street|postal|mailing|billing|shipping|residential|delivery) ?address|{_PERSON_ROLES}"
+        f" address){_ADDRESS_PART}"
+        f"|{_PERSON_ROLES} (zip( code)?|postal code)"
         "|strasse|hausnummer|strassenname|wohnort|(wohn|post|liefer|rechnungs)(an|adresse)(schrift)?"
         "|adresse postale|domicilio|direccion|indirizzo|endereco|woonadres|huisnummer|住所"
     ),
@@ -92,7 +93,7 @@ _CLEAR: Final[Mapping[str, str]] = {
 """Kinds of personal data, each with the names of its columns: in English, German, French, Spanish, Italian, Portuguese,
 Dutch, the languages of Scandinavia, Polish, Russian, Japanese and Chinese. Spaces stand between words; accents are left
 out."""
-_OF_PERSONS: Final[Mapping[str, str]] = {
+_PERSON_TABLE_COLUMN_NAMES: Final[Mapping[str, str]] = {
     "a person's name": "(full |display )?name|nom|nombre|nome|naam|navn|namn|nazwa",
     "a postal address": (
         "address( line)?|adresse|adres|adress|street|direccion|zip( ?code)?|post ?code|postal code|plz"
@@ -100,7 +101,7 @@ _OF_PERSONS: Final[Mapping[str, str]] = {
     ),
 }
 """Names that tell something of a person in a table of persons alone. One letter may stand in front, as in `c_name`."""
-_PERSONS: Final = re.compile(
+_PERSON_TABLE_NAME: Final = re.compile(
     "patients?|customers?|users?|employees?|persons?|people|clients?|members?|students?|donors?|subscribers?|guests?"
     "|contacts?|applicants?|citizens?|passengers?|patienten|kunden|mitarbeiter|personen|nutzer|benutzer|versicherte"
     "|schueler|utilisateurs|employes|personnes|pacientes|clientes|usuarios|empleados|personas|pazienti|clienti|utenti"
@@ -108,7 +109,7 @@ _PERSONS: Final = re.compile(
     "|klienci"
 )
 
-USUAL_NAMES: Final = """
+COMMON_PERSONAL_NAMES: Final = """
     email e_mail email_address e_mail_address emailaddress mail_address e_mail_adresse
     phone phone_number phonenumber phone_no telephone mobile_number telefon telefonnummer
     first_name firstname last_name lastname middle_name given_name family_name surname user_name username
@@ -128,13 +129,15 @@ def detect_personal_columns(table: str, columns: Iterable[str]) -> dict[str, str
     """
     words = {column: _split_into_words(column) for column in columns}
     kinds = {column: _detect_pii_kind(parts, _PATTERNS) for column, parts in words.items()}
-    about = _split_into_words(split_asset_name(table)[-1])
-    if (about and _PERSONS.fullmatch(about[-1])) or not _TELLING.isdisjoint(kinds.values()):
+    table_words = _split_into_words(split_asset_name(table)[-1])
+    if (
+        table_words and _PERSON_TABLE_NAME.fullmatch(table_words[-1])
+    ) or not _PERSON_TABLE_INDICATORS.isdisjoint(kinds.values()):
         kinds |= {
-            column: kinds[column] or _detect_pii_kind(parts, _PATTERNS_OF_PERSONS)
+            column: kinds[column] or _detect_pii_kind(parts, _PERSON_TABLE_PATTERNS)
             for column, parts in words.items()
         }
-    return {column: what for column, what in kinds.items() if what}
+    return {column: kind for column, kind in kinds.items() if kind}
 
 
 def list_possibly_personal_columns(table: str, columns: Collection[str]) -> list[str]:
@@ -150,21 +153,23 @@ def _strip_accents(text: str) -> str:
 
 def _split_into_words(name: str) -> list[str]:
     """The words of a name in lower case, without accents and digits."""
-    return [word.lower() for word in _WORDS.findall(_strip_accents(name))]
+    return [word.lower() for word in _WORD_PATTERN.findall(_strip_accents(name))]
 
 
 _PATTERNS: Final = {
-    what: re.compile(f"(?:.* )?(?:{_strip_accents(names)})") for what, names in _CLEAR.items()
+    kind: re.compile(f"(?:.* )?(?:{_strip_accents(names)})") for kind, names in _UNAMBIGUOUS_NAMES.items()
 }
-_PATTERNS_OF_PERSONS: Final = {what: re.compile(f"(?:. )?(?:{names})") for what, names in _OF_PERSONS.items()}
-_TELLING: Final = frozenset(("a person's name", "a date of birth"))
+_PERSON_TABLE_PATTERNS: Final = {
+    kind: re.compile(f"(?:. )?(?:{names})") for kind, names in _PERSON_TABLE_COLUMN_NAMES.items()
+}
+_PERSON_TABLE_INDICATORS: Final = frozenset(("a person's name", "a date of birth"))
 """A table with such a column is one of persons."""
 
 
 def _detect_pii_kind(words: list[str], patterns: Mapping[str, re.Pattern[str]]) -> str:
-    while len(words) > 1 and words[-1] in _BEHIND:
+    while len(words) > 1 and words[-1] in _IGNORED_SUFFIXES:
         words = words[:-1]
-    if not _COUNTED.isdisjoint(words) or words[:1] == ["n"]:
+    if not _COUNT_OR_FLAG_WORDS.isdisjoint(words) or words[:1] == ["n"]:
         return ""
     name = " ".join(words)
-    return next((what for what, pattern in patterns.items() if pattern.fullmatch(name)), "")
+    return next((kind for kind, pattern in patterns.items() if pattern.fullmatch(name)), "")

@@ -44,7 +44,7 @@ from comity.protocol.serialization.toml_document import KeyPath
 MANIFEST_BYTES_MAX: Final = 1 << 30
 """Some ten thousand models."""
 _TYPES: Final = {"text": "char|text|string", "integer": "int(?!erval)|num|dec"}
-_SLIP_CHARS_MIN: Final = 4
+_TYPO_CHARS_MIN: Final = 4
 """Shorter names that are alike are not taken for misspellings."""
 
 
@@ -99,13 +99,13 @@ def compare_with_dbt(
     governed: dict[int, list[DbtTable]] = defaultdict(list)
     differences: list[_PolicyDbtDifference] = []
     for table in tables:
-        stated, asset = _read_declared_classes(table), entries.to_asset_id(table.asset)
+        declared, asset = _read_declared_classes(table), entries.to_asset_id(table.asset)
         index = entries.find_matching_entry(asset)
         if index is not None:
             governed[index].append(table)
-            differences += _find_class_differences(index, entries.rules[index], table, stated, asset)
-        elif stated:
-            column, data_class = next(iter(stated.items()))
+            differences += _find_class_differences(index, entries.rules[index], table, declared, asset)
+        elif declared:
+            column, data_class = next(iter(declared.items()))
             message = (
                 f"{_format_model_label(table, column)} is classified as {data_class} in dbt, but no policy pattern"
                 f" matches {asset}"
@@ -156,28 +156,30 @@ def _format_model_label(table: DbtTable, column: str) -> str:
 
 
 def _find_class_differences(
-    index: int, rule: AssetRule, table: DbtTable, stated: Mapping[str, str], asset: str
+    index: int, rule: AssetRule, table: DbtTable, declared: Mapping[str, str], asset: str
 ) -> Iterator[_PolicyDbtDifference]:
     """Data classes that differ, and columns that the policy lacks."""
     entry = f"a new entry for {asset} above this one" if rule.pattern.endswith("*") else "this entry"
-    if "" in stated and not is_class_within(rule.data_class, stated[""]):
-        message = f"{table.id} is classified as {stated['']} in dbt, but as {rule.data_class} in this policy"
-        hint = f"use {stated['']} in {entry}, or correct the dbt project"
+    if "" in declared and not is_class_within(rule.data_class, declared[""]):
+        message = (
+            f"{table.id} is classified as {declared['']} in dbt, but as {rule.data_class} in this policy"
+        )
+        hint = f"use {declared['']} in {entry}, or correct the dbt project"
         yield _PolicyDbtDifference(
             ("assets", index, "data_class"), "dbt_class_differs", message, hint, table.id
         )
     key, listed = ("assets", index, "columns"), {c.name: c.column_class for c in rule.columns}
     for column in table.columns:
-        wanted, here = stated.get(column), listed.get(escape_column_name(column))
-        named = _format_model_label(table, column)
-        if here is not None:
-            if wanted not in (None, here):
-                message = f"{named} is classified as {wanted} in dbt, but as {here} in this policy"
-                hint = f"use {wanted} in {entry}, or correct the dbt project"
+        dbt_class, policy_class = declared.get(column), listed.get(escape_column_name(column))
+        label = _format_model_label(table, column)
+        if policy_class is not None:
+            if dbt_class not in (None, policy_class):
+                message = f"{label} is classified as {dbt_class} in dbt, but as {policy_class} in this policy"
+                hint = f"use {dbt_class} in {entry}, or correct the dbt project"
                 yield _PolicyDbtDifference(key, "dbt_class_differs", message, hint, table.id, column)
-        elif listed and (wanted or table.contract):
-            message = f"{named} is not listed in this entry, so it will be withheld"
-            hint = f"list the column {f'as {wanted}' if wanted else 'with its class'} in {entry}"
+        elif listed and (dbt_class or table.contract):
+            message = f"{label} is not listed in this entry, so it will be withheld"
+            hint = f"list the column {f'as {dbt_class}' if dbt_class else 'with its class'} in {entry}"
             yield _PolicyDbtDifference(key, "dbt_column_unlisted", message, hint, table.id, column)
 
 
@@ -216,22 +218,26 @@ def _find_group_size_problems(
     """
     known = get_min_count_columns(obligations) | {listed.name for listed in rule.columns}
     for table in tables:
-        counting = [name for name in table.columns if looks_like_count(name, table.types.get(name, ""))]
-        column = next((name for name in counting if escape_column_name(name) not in known), "")
-        doubts = (
-            lint_unchecked_count(term, [escape_column_name(column)], known) for term in obligations if column
+        count_columns = [name for name in table.columns if looks_like_count(name, table.types.get(name, ""))]
+        column = next((name for name in count_columns if escape_column_name(name) not in known), "")
+        problems = (
+            lint_unchecked_count(obligation, [escape_column_name(column)], known)
+            for obligation in obligations
+            if column
         )
-        if doubt := next(filter(None, doubts), None):
-            code, message, hint = doubt
+        if problem := next(filter(None, problems), None):
+            code, message, hint = problem
             yield _PolicyDbtDifference(
                 ("assets", index), code, f"{table.id}: {message}", hint, table.id, column
             )
         classes = dict.fromkeys(
             () if rule.list_column_classes() else map(escape_column_name, table.columns), ""
         )
-        doubts = (lint_uncounted_persons(term, obligations, classes) for term in obligations if classes)
-        if doubt := next(filter(None, doubts), None):
-            code, message, hint = doubt
+        problems = (
+            lint_uncounted_persons(obligation, obligations, classes) for obligation in obligations if classes
+        )
+        if problem := next(filter(None, problems), None):
+            code, message, hint = problem
             yield _PolicyDbtDifference(("assets", index), code, f"{table.id}: {message}", hint, table.id, "")
 
 
@@ -241,18 +247,22 @@ def _find_type_changes(
     """Columns that get another type by a replacement than the project declares."""
     for obligation in obligations:
         generalized = {"year": "integer", "month": "text"}.get(str(obligation.parameters.get("to")))
-        wanted = "text" if obligation.code == PSEUDONYM else generalized
-        if wanted is None:
+        new_type = "text" if obligation.code == PSEUDONYM else generalized
+        if new_type is None:
             continue
-        named = {name.casefold() for name in list_obligation_columns(obligation, rule)}
+        affected_columns = {name.casefold() for name in list_obligation_columns(obligation, rule)}
         for table in tables:
-            for name, kind in table.types.items():
-                if name.casefold() in named and kind and not re.search(_TYPES[wanted], kind, re.IGNORECASE):
+            for name, declared_type in table.types.items():
+                if (
+                    name.casefold() in affected_columns
+                    and declared_type
+                    and not re.search(_TYPES[new_type], declared_type, re.IGNORECASE)
+                ):
                     message = (
                         f"{table.id}: the `{obligation.code}` obligation changes the type of {name} to"
-                        f" {wanted}, but the dbt project declares it as {kind}"
+                        f" {new_type}, but the dbt project declares it as {declared_type}"
                     )
-                    hint = f"set `data_type: {'bigint' if wanted == 'integer' else wanted}` in dbt"
+                    hint = f"set `data_type: {'bigint' if new_type == 'integer' else new_type}` in dbt"
                     yield _PolicyDbtDifference(
                         ("assets", index), "type_changes", message, hint, table.id, name
                     )
@@ -264,19 +274,21 @@ def _find_unmatched_patterns(
     """Patterns that match no table. A pattern is clearly for dbt if it names a schema of models, or nearly a table."""
     schemas = {_get_schema_path(t.asset) for t in tables if not t.id.startswith("source.")} - {""}
     names = [*schemas, *(table.asset for table in tables if not entries.has_exact_entry(table.asset))]
-    slips = {slip: name for name in names for slip in _list_typo_variants(name)}
+    variants = {variant: name for name in names for variant in _list_typo_variants(name)}
     for index in entries.iter_unmatched_entries(tables):
         pattern = entries.rules[index].pattern
         parsed = AssetName.from_id(pattern)
         name = parsed.path.rstrip("/*")
-        near = next((slips[slip] for slip in _list_typo_variants(name) if slip in slips), "")
-        if not near and _get_schema_path(parsed.path) not in schemas:
+        closest = next(
+            (variants[variant] for variant in _list_typo_variants(name) if variant in variants), ""
+        )
+        if not closest and _get_schema_path(parsed.path) not in schemas:
             yield pattern, None
             continue
-        rest = parsed.path[len(name) :] or ("/**" if near in schemas else "")
+        rest = parsed.path[len(name) :] or ("/**" if closest in schemas else "")
         hint = (
-            f"did you mean {parsed.member}/{near}{rest}?"
-            if near
+            f"did you mean {parsed.member}/{closest}{rest}?"
+            if closest
             else "remove the entry if the model no longer exists"
         )
         message = f"{pattern} doesn't match anything in the dbt project"
@@ -292,7 +304,7 @@ def _get_schema_path(path: str) -> str:
 
 def _list_typo_variants(name: str) -> list[str]:
     """A name, and the name without each one of its characters. Two names that share one of these differ by one slip."""
-    return [name, *(name[:i] + name[i + 1 :] for i in range(len(name)) if len(name) >= _SLIP_CHARS_MIN)]
+    return [name, *(name[:i] + name[i + 1 :] for i in range(len(name)) if len(name) >= _TYPO_CHARS_MIN)]
 
 
 class PolicyEntryIndex:
@@ -306,7 +318,7 @@ class PolicyEntryIndex:
         ]
         # Most patterns name one asset, and are found without a search.
         self._exact = {p: i for i, p in reversed([*enumerate(self._patterns)]) if not p.endswith("*")}
-        self._wide = [(i, p) for i, p in enumerate(self._patterns) if p.endswith("*")]
+        self._wildcards = [(i, p) for i, p in enumerate(self._patterns) if p.endswith("*")]
 
     def to_asset_id(self, asset: str) -> str:
         """The id of an asset, from its name in Dagster."""
@@ -317,7 +329,7 @@ class PolicyEntryIndex:
         indexes = [
             self._exact[name] for name in (asset, _replace_member_with_wildcard(asset)) if name in self._exact
         ]
-        indexes += [index for index, pattern in self._wide if matches_pattern(pattern, asset)][:1]
+        indexes += [index for index, pattern in self._wildcards if matches_pattern(pattern, asset)][:1]
         return min(indexes, default=None)
 
     def has_exact_entry(self, asset: str) -> bool:
@@ -331,8 +343,10 @@ class PolicyEntryIndex:
         assets = {self.to_asset_id(table.asset) for table in tables}
         exact = assets.union(map(_replace_member_with_wildcard, assets))
         for index, pattern in enumerate(self._patterns):
-            wide = pattern.endswith("*")
-            matches = any(matches_pattern(pattern, asset) for asset in assets) if wide else pattern in exact
+            has_wildcard = pattern.endswith("*")
+            matches = (
+                any(matches_pattern(pattern, asset) for asset in assets) if has_wildcard else pattern in exact
+            )
             if not matches and pattern.startswith(("*/", f"{self._member}/")):
                 yield index
 

@@ -14,7 +14,12 @@ from comity.protocol.decision_inputs.column_classes import (
     compute_matching_keys,
     compute_policy_column_key,
 )
-from comity.protocol.decision_inputs.editions import BOUNDS, Edition, find_limit_violation, select_engine
+from comity.protocol.decision_inputs.editions import (
+    EDITION_LIMITS,
+    Edition,
+    find_limit_violation,
+    select_engine,
+)
 from comity.protocol.errors import ConfigError
 
 
@@ -25,21 +30,23 @@ def require_supported_policies(policies: Sequence[NamedPolicy], engines: Iterabl
         ConfigError: saying what there is too much of, and what to do.
     """
     edition = select_engine(engines, ENGINES)[1]
-    wider = (
+    upgrade_hint = (
         " Once all nodes run this version of Comity, run `comity coalition upgrade` to draft an epoch with"
         " higher limits and newer features."
     )
     for entry in policies:
         exceeded = find_limit_violation(entry.policy, edition)
         if exceeded is not None:
-            is_new = not exceeded.most and exceeded.what != "column_classes"
+            is_new = not exceeded.limit and exceeded.what != "column_classes"
             problem = "requires a coalition upgrade" if is_new else "is too large"
             message = f"Policy {entry.name} {problem}: {describe_exceeded_limit(exceeded)}."
-            raise ConfigError(message if find_limit_violation(entry.policy, max(BOUNDS)) else message + wider)
+            raise ConfigError(
+                message if find_limit_violation(entry.policy, max(EDITION_LIMITS)) else message + upgrade_hint
+            )
         if edition < Edition.FIFTH and (name := next(_iter_class_exempt_columns(entry.policy), "")):
             raise ConfigError(
                 f"Policy {entry.name} requires a coalition upgrade. Without it, column {name} would keep its"
-                f" class even though it is listed as `plain` (unclassified).{wider}"
+                f" class even though it is listed as `plain` (unclassified).{upgrade_hint}"
             )
         require_supported_rules(entry.policy.rules, edition, f"Policy {entry.name}")
 
@@ -55,7 +62,7 @@ def _iter_class_exempt_columns(policy: Policy) -> Iterator[str]:
         yield from (name for name in plain if keys & compute_matching_keys(name))
 
 
-def require_supported_rules(rules: str, edition: Edition, place: str) -> None:
+def require_supported_rules(rules: str, edition: Edition, location: str) -> None:
     """Check that all nodes that judge by an edition can compile some rules.
 
     Raises:
@@ -63,6 +70,6 @@ def require_supported_rules(rules: str, edition: Edition, place: str) -> None:
     """
     if rule := describe_unsupported_rule(rules, edition):
         raise ConfigError(
-            f"{place}: {rule}, which the coalition's evaluation rules don't support yet. Once all nodes run"
+            f"{location}: {rule}, which the coalition's evaluation rules don't support yet. Once all nodes run"
             " this version of Comity, run `comity coalition upgrade`."
         )

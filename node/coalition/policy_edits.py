@@ -19,7 +19,7 @@ from comity.protocol.serialization.toml_document import (
 )
 from comity.protocol.serialization.toml_values import quote_toml_string
 
-_OWN_TABLE: Final = re.compile(r"\s*\[\[?\s*assets\s*\.")
+_SUBTABLE_HEADER: Final = re.compile(r"\s*\[\[?\s*assets\s*\.")
 """The header of a table within an entry, such as `[assets.mask]`."""
 
 
@@ -37,7 +37,7 @@ class PolicyEditor:
             escape_asset_pattern(entry["pattern"]) for entry in self.document.values.get("assets", ())
         )
         return next(
-            (place for place, pattern in enumerate(patterns) if matches_pattern(pattern, asset)), None
+            (index for index, pattern in enumerate(patterns) if matches_pattern(pattern, asset)), None
         )
 
     def find_entry(self, asset: str) -> Mapping[str, Any]:
@@ -57,26 +57,26 @@ class PolicyEditor:
         """Give an asset an entry of its own with a data class."""
         self._set_entry_value(self._ensure_exact_entry(asset), "data_class", quote_toml_string(data_class))
 
-    def add_column_decisions(self, asset: str, lines: Mapping[str, Sequence[str]]) -> None:
+    def add_column_decisions(self, asset: str, columns_by_key: Mapping[str, Sequence[str]]) -> None:
         """Add columns to lines such as `keep` and `withhold` of an asset's own entry. It then has `keep`."""
         position = self._ensure_exact_entry(asset)
-        kept = self.find_entry(asset).get("keep", [])
-        if gone := filter_listed_columns(kept, lines.get("withhold", ())):
+        allowlist = self.find_entry(asset).get("keep", [])
+        if removed := filter_listed_columns(allowlist, columns_by_key.get("withhold", ())):
             self._set_entry_value(
                 position,
                 "keep",
-                f"[{', '.join(quote_toml_string(name) for name in kept if name not in gone)}]",
+                f"[{', '.join(quote_toml_string(name) for name in allowlist if name not in removed)}]",
             )
-        for line, names in reversed({"keep": (), **lines}.items()):
-            if line not in self.find_entry(asset):
-                self._set_entry_value(position, line, "[]")
-            listed = self.find_entry(asset)[line]
+        for key, names in reversed({"keep": (), **columns_by_key}.items()):
+            if key not in self.find_entry(asset):
+                self._set_entry_value(position, key, "[]")
+            listed = self.find_entry(asset)[key]
             items = [quote_toml_string(name) for name in names if not filter_listed_columns([name], listed)]
             if isinstance(listed, dict):
                 # An empty text stands for a missing value.
                 items = [f'{item} = ""' for item in items]
             if items:
-                self._replace_text(append_toml_items(self.document, ("assets", position, line), items))
+                self._replace_text(append_toml_items(self.document, ("assets", position, key), items))
 
     def _set_entry_value(self, position: int, key: str, value: str) -> None:
         if key in self.document.values["assets"][position]:
@@ -90,13 +90,13 @@ class PolicyEditor:
 
     def _ensure_exact_entry(self, asset: str) -> int:
         """The position of an entry for this asset alone. A new one copies the lines of the wider entry below it."""
-        position, own = (
+        position, exact_pattern = (
             self._find_entry_index(asset),
             quote_toml_string(f"*/{AssetName.from_id(asset).unescaped_path}"),
         )
         if position is None:
             self._replace_text(
-                f'{self.document.text.rstrip()}\n\n[[assets]]\npattern = {own}\ndata_class = "internal"\n'
+                f'{self.document.text.rstrip()}\n\n[[assets]]\npattern = {exact_pattern}\ndata_class = "internal"\n'
             )
             return len(self.document.values["assets"]) - 1
         lines, first = (
@@ -117,11 +117,11 @@ class PolicyEditor:
         while first and lines[first - 1].lstrip().startswith("#"):
             first -= 1
         self._replace_text("\n".join([*lines[:first], *copied, "", *lines[first:]]))
-        self._set_entry_value(position, "pattern", own.replace("*", pattern.member, 1))
+        self._set_entry_value(position, "pattern", exact_pattern.replace("*", pattern.member, 1))
         return position
 
     def _find_entry_end(self, header: int) -> int:
         """The index of the line after the entry that begins at an index."""
         lines = self.document.text.split("\n")
         later = (line - 1 for line in self.document.list_header_lines() if line - 1 > header)
-        return next((index for index in later if not _OWN_TABLE.match(lines[index])), len(lines))
+        return next((index for index in later if not _SUBTABLE_HEADER.match(lines[index])), len(lines))

@@ -13,7 +13,7 @@ import msgspec
 from comity.protocol.bodies.governance import (
     ColumnClass,
 )
-from comity.protocol.decision_inputs.execution_modes import WAYS, ExecutionMode
+from comity.protocol.decision_inputs.execution_modes import EXECUTION_MODES, ExecutionMode
 from comity.protocol.decision_inputs.value_obligations import PERIOD_DAYS_MAX
 from comity.protocol.limits import (
     COLUMN_CHARS_MAX,
@@ -21,11 +21,11 @@ from comity.protocol.limits import (
     INT_MAX,
     MEMBERS_MAX,
     RECOGNITIONS_MAX,
-    TERMS_MAX,
+    STATE_ENTRIES_MAX,
 )
 from comity.protocol.pooling.terms import (
-    LEAST_GROUP,
-    QUESTIONS_PER_DAY,
+    GROUP_SIZE_MIN,
+    QUERIES_PER_DAY,
     TABLES_MAX,
     VALUES_MAX,
     DailyLimit,
@@ -200,7 +200,7 @@ class ReleaseEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     data_class: ClassName
     recipients: Annotated[tuple[Recipient, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
-    approvals: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
+    approvals: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=STATE_ENTRIES_MAX)] = ()
     each_version: bool = False
 
 
@@ -266,11 +266,11 @@ class TableEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     person: _Column | None = None
     keys: dict[_Column, str | _Values | KeyEntry] = {}
     measures: dict[_Column, str | MeasureEntry] = {}
-    least_group: MinGroupSize = LEAST_GROUP
+    least_group: MinGroupSize = GROUP_SIZE_MIN
     askers: Annotated[tuple[MemberId, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)] = ()
     approval: ClassName | None = None
     zeros: bool = False
-    questions_per_day: DailyLimit = QUESTIONS_PER_DAY
+    questions_per_day: DailyLimit = QUERIES_PER_DAY
 
 
 class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -323,7 +323,7 @@ class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     tables: Annotated[tuple[TableEntry, ...], msgspec.Meta(max_length=TABLES_MAX)] = ()
 
 
-WANTED: Final = {
+EXPECTED_VALUE_HINTS: Final = {
     "approvals": "a list of at most 32 authority classes",
     "assets": "an array of [[assets]] tables",
     "classes": "an array of 1 to 256 [[classes]] tables",
@@ -353,13 +353,13 @@ WANTED: Final = {
     "rows_by": "a column name of at most 255 characters",
     "rules": "the path to a Cedar file, relative to this file",
     "unbound": "true or false",
-    "ways": f"a list of execution modes ({', '.join(WAYS)})",
+    "ways": f"a list of execution modes ({', '.join(EXECUTION_MODES)})",
     "weight": "an integer from 0 to 1000000 (parts per million)",
     "observation_weight": "an integer from 0 to 1000000 (parts per million)",
     "weight_min": "an integer from 0 to 1000000 (parts per million)",
     "within": "the name of a parent class",
 }
-WANTED_OF_POLICY: Final = {
+POLICY_EXPECTED_VALUE_HINTS: Final = {
     "closed": 'a list of data classes such as ["outgoing"], placed before the first table header',
     **dict.fromkeys(
         ("keep", "keep_personal", "plain", "withhold"), 'a list of columns, such as ["ward", "days"]'
@@ -400,7 +400,7 @@ WANTED_OF_POLICY: Final = {
         " 5 }"
     ),
     "edges": "a list of ascending numbers, such as [25, 30]",
-    "least_group": f"an integer from {LEAST_GROUP} to 1000000",
+    "least_group": f"an integer from {GROUP_SIZE_MIN} to 1000000",
     "askers": "a list of one or more member domains (omit this key to let all members submit queries)",
     "approval": 'a single authority class, such as "data-protection-officer"',
     "zeros": "true or false",

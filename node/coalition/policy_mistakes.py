@@ -18,11 +18,11 @@ import msgspec
 from comity.attestation.policy.lint import collect_names_in_rules
 from comity.attestation.policy.releases import is_class_within
 from comity.node.client.step_schemas import PermittedOutput
-from comity.node.coalition.entry_settings import REPLACING, EntrySetting
+from comity.node.coalition.entry_settings import REPLACEMENT_SETTINGS, EntrySetting
 from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.policy_file_keys import AssetEntry
 from comity.node.coalition.protections import AssetProtections, build_example_asset_ids, get_column_classes
-from comity.node.coalition.table_terms import ENTRIES
+from comity.node.coalition.table_terms import DEFAULT_POOLING_ENTRIES
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.decision_inputs.column_classes import (
     PLAIN,
@@ -35,7 +35,7 @@ from comity.protocol.serialization.name_escaping import escape_column_name
 from comity.protocol.serialization.toml_document import KeyPath, suggest_closest_name
 from comity.protocol.serialization.toml_values import quote_toml_string
 
-_NEAR: Final = 0.8
+_TYPO_SIMILARITY_MIN: Final = 0.8
 """How alike a name and its misspelling are, by difflib's ratio."""
 
 
@@ -50,15 +50,17 @@ class AssetForecast:
     """The columns of the version alone."""
 
 
-def require_known_classes(source: PolicySource, others: Sequence[Policy], in_force: Iterable[Policy]) -> None:
+def require_known_classes(
+    source: PolicySource, others: Sequence[Policy], active_policies: Iterable[Policy]
+) -> None:
     """Raises: ConfigError: the file has a class that nothing else names, or that nearly is another class."""
     policies, document = (source.policy, *others), source.lines.document
-    texts = (source.lines.written, *(policy.rules for policy in others))
-    entries = [entry for policy in in_force for entry in policy.list_entries()]
-    named = {"internal", "outgoing"}.union(
+    texts = (source.lines.source_rules, *(policy.rules for policy in others))
+    entries = [entry for policy in active_policies for entry in policy.list_entries()]
+    referenced = {"internal", "outgoing"}.union(
         *(collect_names_in_rules(text, "data class") for text in texts),
         *(policy.sealed for policy in policies),
-        (entry.data_class for policy in policies if policy.tables for entry in ENTRIES),
+        (entry.data_class for policy in policies if policy.tables for entry in DEFAULT_POOLING_ENTRIES),
         (release.data_class for policy in policies for release in policy.releases),
     )
     uses: list[tuple[KeyPath, str]] = [
@@ -68,14 +70,14 @@ def require_known_classes(source: PolicySource, others: Sequence[Policy], in_for
     ]
     uses += ((("closed",), name) for name in source.policy.closed)
     uses += (
-        (("assets", place, "data_class"), entry.data_class)
-        for place, entry in enumerate(source.policy.assets)
+        (("assets", position, "data_class"), entry.data_class)
+        for position, entry in enumerate(source.policy.assets)
     )
-    _require_referenced_classes(source, uses, named, {entry.data_class for entry in entries})
-    named = {PLAIN, "personal"}.union(*(collect_names_in_rules(text, "column class") for text in texts))
-    named.update(name for text in texts for name in re.findall(r"\bclass *= *(\w+)", text))
+    _require_referenced_classes(source, uses, referenced, {entry.data_class for entry in entries})
+    referenced = {PLAIN, "personal"}.union(*(collect_names_in_rules(text, "column class") for text in texts))
+    referenced.update(name for text in texts for name in re.findall(r"\bclass *= *(\w+)", text))
     published = {column.column_class for entry in entries for column in entry.list_column_classes()}
-    _require_referenced_classes(source, list(_iter_column_class_uses(source)), named, published)
+    _require_referenced_classes(source, list(_iter_column_class_uses(source)), referenced, published)
 
 
 def _iter_column_class_uses(source: PolicySource) -> Iterator[tuple[KeyPath, str]]:
@@ -85,28 +87,35 @@ def _iter_column_class_uses(source: PolicySource) -> Iterator[tuple[KeyPath, str
             yield ("column_classes", data_class), data_class
         else:
             yield from ((("column_classes", data_class, name), name) for name in table)
-    for place, entry in enumerate(values.get("assets", ())):
-        yield from ((("assets", place, "column_classes"), name) for name in entry.get("column_classes", ()))
+    for position, entry in enumerate(values.get("assets", ())):
+        yield from (
+            (("assets", position, "column_classes"), name) for name in entry.get("column_classes", ())
+        )
         listed = msgspec.convert(entry, AssetEntry).list_classified_columns()
-        yield from ((("assets", place, "columns"), name) for name in sorted({c.column_class for c in listed}))
-    yield from ((line.key, name) for line in source.lines for name in line.classes)
+        yield from (
+            (("assets", position, "columns"), name) for name in sorted({c.column_class for c in listed})
+        )
+    yield from ((setting.key, name) for setting in source.lines for name in setting.classes)
 
 
 def _require_referenced_classes(
-    source: PolicySource, uses: Sequence[tuple[KeyPath, str]], named: set[str], published: Collection[str]
+    source: PolicySource,
+    uses: Sequence[tuple[KeyPath, str]],
+    referenced: set[str],
+    published: Collection[str],
 ) -> None:
     counts = Counter(name.partition("/")[0] for _, name in uses)
-    for key, name in (use for use in uses if use[1] not in named):
-        above = {known for known in named if is_class_within(name, known)}
+    for key, name in (use for use in uses if use[1] not in referenced):
+        parent_classes = {known for known in referenced if is_class_within(name, known)}
         # `outgoing/sub` is no misspelling of `outgoing`, and neither is `non_personal` of `personal`.
-        alike = [known for known in named - above if abs(len(known) - len(name)) <= 1]
-        is_used = bool(above) or name in published or counts[name.partition("/")[0]] > 1
-        if near := get_close_matches(name, alike, 1, _NEAR):
-            is_used = is_used and _differs_only_by_short_tag(name, near[0])
+        similar_length = [known for known in referenced - parent_classes if abs(len(known) - len(name)) <= 1]
+        is_used = bool(parent_classes) or name in published or counts[name.partition("/")[0]] > 1
+        if closest := get_close_matches(name, similar_length, 1, _TYPO_SIMILARITY_MIN):
+            is_used = is_used and _differs_only_by_short_tag(name, closest[0])
         if not is_used:
-            known = sorted({*named, *(other for _, other in uses)} - {name})
+            known = sorted({*referenced, *(other for _, other in uses)} - {name})
             raise source.lines.document.build_error(
-                key, f"class {name} is not used by any rule; {suggest_closest_name(name, near or known)}"
+                key, f"class {name} is not used by any rule; {suggest_closest_name(name, closest or known)}"
             )
 
 
@@ -116,7 +125,7 @@ def _differs_only_by_short_tag(name: str, other: str) -> bool:
 
 
 def check_entry_settings(
-    source: PolicySource, foresee: Callable[[AssetRule], Sequence[AssetForecast]]
+    source: PolicySource, forecast_assets: Callable[[AssetRule], Sequence[AssetForecast]]
 ) -> Iterator[str]:
     """Yield a sentence for each column that may be misspelled.
 
@@ -131,24 +140,28 @@ def check_entry_settings(
         asset = build_example_asset_ids(entries[position].pattern)[0]
         return AssetProtections.from_rules(source.policy.rules, entries[position], asset, classes).dropped
 
-    for line in source.lines:
-        entry = entries[line.position]
-        if (wider := _find_shadowing_entry(entries, line.position)) is not None:
+    for setting in source.lines:
+        entry = entries[setting.position]
+        if (shadowing_entry := _find_shadowing_entry(entries, setting.position)) is not None:
             text = (
-                f"this setting never applies, because the earlier entry {wider.pattern} matches first. Move"
+                f"this setting never applies, because the earlier entry {shadowing_entry.pattern} matches first. Move"
                 " this entry above it."
             )
-            raise document.build_error(line.key, text)
-        assets = foresee(entry)
-        if line.verb in REPLACING:
-            _require_column_not_dropped(source, line, assets, get_dropped_classes)
+            raise document.build_error(setting.key, text)
+        assets = forecast_assets(entry)
+        if setting.verb in REPLACEMENT_SETTINGS:
+            _require_column_not_dropped(source, setting, assets, get_dropped_classes)
         known = [column.name for column in entry.columns]
         known += (name for asset in assets for name in asset.columns)
-        spelled = {name.casefold(): name for name in known}
-        for name in (name for name in line.columns if name.casefold() not in spelled and name[0] != WILDCARD):
-            for near in get_close_matches(name.casefold(), spelled, 1, _NEAR - 0.1):
+        original_names = {name.casefold(): name for name in known}
+        for name in (
+            name for name in setting.columns if name.casefold() not in original_names and name[0] != WILDCARD
+        ):
+            for closest in get_close_matches(name.casefold(), original_names, 1, _TYPO_SIMILARITY_MIN - 0.1):
                 yield str(
-                    document.build_error(line.key, f"unknown column {name}; did you mean {spelled[near]}?")
+                    document.build_error(
+                        setting.key, f"unknown column {name}; did you mean {original_names[closest]}?"
+                    )
                 )
     _require_unshadowed_entries(source)
 
@@ -165,57 +178,61 @@ def _require_unshadowed_entries(source: PolicySource) -> None:
         first = _find_shadowing_entry(entries, position)
         if first is None:
             continue
-        cure = (
+        fix = (
             "Remove one of the two entries."
             if first.pattern == entry.pattern
             else "Move this entry above it."
         )
-        why = f"never applies, because the earlier entry {first.pattern} matches first. {cure}"
+        explanation = f"never applies, because the earlier entry {first.pattern} matches first. {fix}"
         if first.data_class != entry.data_class:
-            raise document.build_error(("assets", position, "data_class"), f"this data class {why}")
+            raise document.build_error(("assets", position, "data_class"), f"this data class {explanation}")
         if "keep" in document.values["assets"][position] and first.export != entry.export:
-            raise document.build_error(("assets", position, "keep"), f"this allowlist {why}")
+            raise document.build_error(("assets", position, "keep"), f"this allowlist {explanation}")
 
 
 def _require_column_not_dropped(
     source: PolicySource,
-    line: EntrySetting,
+    setting: EntrySetting,
     assets: Sequence[AssetForecast],
-    dropped_in: Callable[[int], set[str]],
+    get_dropped_classes: Callable[[int], set[str]],
 ) -> None:
     """Refuse a replacement of a column that an inherited class drops. Without a version, any entry may be upstream."""
     entries = source.policy.list_entries()
-    entry = entries[line.position]
+    entry = entries[setting.position]
     if entry.export is not None:
         return
-    dropped, listed = dropped_in(line.position), {column.name.casefold() for column in entry.columns}
-    of_class = (
-        c.name for other in entries for c in other.list_column_classes() if c.column_class in line.classes
+    dropped, listed = (
+        get_dropped_classes(setting.position),
+        {column.name.casefold() for column in entry.columns},
     )
-    replaced = sorted({*map(escape_column_name, line.columns), *of_class})
+    columns_in_class = (
+        c.name for other in entries for c in other.list_column_classes() if c.column_class in setting.classes
+    )
+    replaced = sorted({*map(escape_column_name, setting.columns), *columns_in_class})
     for name in (name for name in replaced if name.casefold() not in listed):
         origins = [
             f"the class {column_class} from {other.pattern}"
             for position, other in enumerate(entries)
-            if other.list_column_classes() and (passing := dropped - dropped_in(position))
-            for column_class in sorted(get_column_classes(other, name) & passing)
+            if other.list_column_classes() and (inherited_drops := dropped - get_dropped_classes(position))
+            for column_class in sorted(get_column_classes(other, name) & inherited_drops)
         ]
         if assets:
             is_dropped = any(_is_column_dropped(asset, name) for asset in assets)
             cause = f"inherits {origins[0] if origins else 'a class from an input or its definition'}"
         else:
             is_dropped, cause = bool(origins), f"may inherit {''.join(origins[:1])}"
-        if is_dropped and (origins or name in line.columns):
-            kept = dict.fromkeys(
+        if is_dropped and (origins or name in setting.columns):
+            allowed_columns = dict.fromkeys(
                 column for asset in assets for column in asset.permitted.filter_allowed_columns(asset.written)
             )
-            cure = (
-                f"Add `keep = [{', '.join(map(quote_toml_string, kept)) or '...'}]` to the entry, listing the other"
+            fix = (
+                f"Add `keep = [{', '.join(map(quote_toml_string, allowed_columns)) or '...'}]` to the entry,"
+                " listing the other"
                 " columns that may be exported. With an allowlist, the entry's settings apply regardless of"
                 " which classes a column inherits."
             )
             raise source.lines.document.build_error(
-                line.key, f"column {name} would still be dropped, because it {cause}. {cure}"
+                setting.key, f"column {name} would still be dropped, because it {cause}. {fix}"
             )
 
 

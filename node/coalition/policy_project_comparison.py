@@ -54,8 +54,10 @@ class ProjectComparison:
         self._tables = {table.asset: table for table in tables}
         self.ids = {name: f"{member}/{escape_asset_name(name)}" for name in (*self._tables, *external)}
         self._entries = {name: self._policy.find_entry(self.ids[name]) for name in self._tables}
-        self._read = {parent for table in tables for parent in table.parents if parent != table.asset}
-        self._personal: dict[str, set[str]] = {}
+        self._consumed_assets = {
+            parent for table in tables for parent in table.parents if parent != table.asset
+        }
+        self._personal_columns: dict[str, set[str]] = {}
 
     def find_problems(self) -> Iterator[FileWarning]:
         yield from self._find_stale_entries()
@@ -133,8 +135,10 @@ class ProjectComparison:
         while scores:
             best = position, name = max(scores, key=scores.__getitem__)
             score = scores.pop(best)
-            rivals = [scores.pop(pair) for pair in list(scores) if pair[0] == position or pair[1] == name]
-            if score not in rivals:
+            competing_scores = [
+                scores.pop(pair) for pair in list(scores) if pair[0] == position or pair[1] == name
+            ]
+            if score not in competing_scores:
                 renames[position] = name
         return renames
 
@@ -144,10 +148,10 @@ class ProjectComparison:
         # A shared folder is no evidence, so only the last segments are compared.
         old_leaf, new_leaf = old.rpartition("/")[2], name.rpartition("/")[2]
         similarity = SequenceMatcher(None, old_leaf, new_leaf).ratio()
-        kept = entry.export.columns if entry.export else ()
-        has_columns = bool(kept) and len(filter_listed_columns(kept, table.columns or table.selected)) == len(
-            kept
-        )
+        allowlist = entry.export.columns if entry.export else ()
+        has_columns = bool(allowlist) and len(
+            filter_listed_columns(allowlist, table.columns or table.selected)
+        ) == len(allowlist)
         has_common_word = not set(split_into_words(old_leaf)).isdisjoint(split_into_words(new_leaf))
         # Deleting an export leaves its source unread, so an asset without inputs is no suspect.
         is_suspect = (
@@ -170,13 +174,13 @@ class ProjectComparison:
             if entry is not None and not is_internal_wildcard(entry):
                 continue
             is_acknowledged = entry is not None and detect_export(AssetName.from_id(entry.pattern).path)
-            if name not in self._read and (columns := sorted(self._trace_personal_columns(name))):
+            if name not in self._consumed_assets and (columns := sorted(self._trace_personal_columns(name))):
                 verb = "has" if table.all_columns else "may have"
                 reasons[name] = (
                     f"it {verb} personal columns ({format_truncated_list(columns)}) and no asset reads it"
                 )
-            elif not is_acknowledged and (sign := table.find_export_reason(is_closed=True)):
-                reasons[name] = f"it looks like an export ({sign})"
+            elif not is_acknowledged and (export_indicator := table.find_export_reason(is_closed=True)):
+                reasons[name] = f"it looks like an export ({export_indicator})"
         return reasons
 
     def _trace_personal_columns(self, asset: str) -> set[str]:
@@ -185,14 +189,14 @@ class ProjectComparison:
         stack, entered = [asset], set[str]()
         while stack:
             table = self._tables[stack[-1]]
-            if table.asset in self._personal:
+            if table.asset in self._personal_columns:
                 stack.pop()
             elif table.asset in entered:
-                self._personal[table.asset] = self._select_personal_columns(table)
+                self._personal_columns[table.asset] = self._select_personal_columns(table)
             else:
                 entered.add(table.asset)
                 stack += (name for name in table.parents if name in self._tables and name not in entered)
-        return self._personal[asset]
+        return self._personal_columns[asset]
 
     def _select_personal_columns(self, table: ProjectAsset) -> set[str]:
         entry = self._entries[table.asset] or AssetRule(
@@ -210,7 +214,7 @@ class ProjectComparison:
 
     def _get_stored_personal_columns(self, asset: str) -> Collection[str]:
         """Return the personal columns that an asset passes on. An export stores only those in `keep_personal`."""
-        entry, names = self._entries.get(asset), self._personal.get(asset, set())
+        entry, names = self._entries.get(asset), self._personal_columns.get(asset, set())
         return filter_listed_columns(names, entry.export.personal) if entry and entry.export else names
 
     # Undecided columns
@@ -221,20 +225,20 @@ class ProjectComparison:
             entry = self._entries[name]
             if entry is None or entry.export is None or entry.export.any_column:
                 continue
-            lines, personal = (
+            export_settings, personal = (
                 get_export_settings(entry.export),
                 set(map(fold_case, self._trace_personal_columns(name))),
             )
             undecided: list[str] = []
             for column in table.columns or [column for column in table.selected if column != "*"]:
-                spelled = escape_column_name(column)
-                if not lines.is_allowlisted(spelled):
+                encoded_name = escape_column_name(column)
+                if not export_settings.is_allowlisted(encoded_name):
                     if not filter_listed_columns(
-                        [spelled], entry.export.withheld
-                    ) and DROPPED not in get_column_classes(entry, spelled):
+                        [encoded_name], entry.export.withheld
+                    ) and DROPPED not in get_column_classes(entry, encoded_name):
                         undecided.append(column)
-                elif fold_case(column) in personal and not lines.allows_classified_column(
-                    spelled, [PERSONAL]
+                elif fold_case(column) in personal and not export_settings.allows_classified_column(
+                    encoded_name, [PERSONAL]
                 ):
                     undecided.append(f"{column} (kept, but personal)")
             key = ("assets", positions[entry.pattern], "pattern")

@@ -49,22 +49,22 @@ from comity.protocol.serialization.name_escaping import AssetName, escape_column
 
 DROPPED: Final = "dropped"
 """The class of the columns that a line `drop` names."""
-GOVERN: Final = "govern it"
-_ANY: Final = "any-other"
+GOVERN_PHRASE: Final = "govern it"
+_WILDCARD_PLACEHOLDER: Final = "any-other"
 """Stands for a star in a pattern."""
-_WILDCARDS_NAMED: Final = 3
+_WILDCARDS_LISTED_MAX: Final = 3
 _THRESHOLDS: Final = ("rows", "least")
 
 
 @lru_cache(maxsize=8)
 def _parse_forbid_rules(text: str) -> list[tuple[ParsedRule, list[Glob]]]:
     """The `forbid` rules, each with patterns that the asset's name has to match. These rule out most assets quickly."""
-    rules = (written for written in parse_rules(text).written if written.rule.effect == "forbid")
-    return [(written, list(_iter_name_patterns(written))) for written in rules]
+    rules = (parsed_rule for parsed_rule in parse_rules(text).rules if parsed_rule.rule.effect == "forbid")
+    return [(parsed_rule, list(_iter_name_patterns(parsed_rule))) for parsed_rule in rules]
 
 
-def _iter_name_patterns(written: ParsedRule) -> Iterator[Glob]:
-    for body in (clause["body"] for clause in written.policy["conditions"] if clause["kind"] == "when"):
+def _iter_name_patterns(parsed_rule: ParsedRule) -> Iterator[Glob]:
+    for body in (clause["body"] for clause in parsed_rule.policy["conditions"] if clause["kind"] == "when"):
         first = body
         while "&&" in first:
             first = first["&&"]["left"]
@@ -72,10 +72,12 @@ def _iter_name_patterns(written: ParsedRule) -> Iterator[Glob]:
             yield parse_like_pattern(first)
 
 
-def build_example_asset_ids(pattern: str, member: str = f"{_ANY}.invalid") -> list[str]:
+def build_example_asset_ids(pattern: str, member: str = f"{_WILDCARD_PLACEHOLDER}.invalid") -> list[str]:
     """Assets that a pattern matches, and that no more specific pattern does."""
     name = AssetName.from_id(pattern)
-    paths = dict.fromkeys(name.path.replace("**", below).replace("*", _ANY) for below in ("*", "*/*"))
+    paths = dict.fromkeys(
+        name.path.replace("**", below).replace("*", _WILDCARD_PLACEHOLDER) for below in ("*", "*/*")
+    )
     return [f"{member if name.member == '*' else name.member}/{path}" for path in paths]
 
 
@@ -108,7 +110,9 @@ class AssetProtections:
     dropped: set[str] = field(default_factory=set[str])
     obligations: list[Obligation] = field(default_factory=list[Obligation])
     conditional: dict[str, str] = field(default_factory=dict[str, str])
-    rules_on: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict[str, set[str]](set))
+    rules_by_class: defaultdict[str, set[str]] = field(
+        default_factory=lambda: defaultdict[str, set[str]](set)
+    )
 
     @classmethod
     def from_rules(cls, rules: str, entry: AssetRule, asset: str, classes: Iterable[str]) -> AssetProtections:
@@ -116,42 +120,44 @@ class AssetProtections:
         protections, classes = cls(entry), sorted(classes)
         premises = {action: RequestAssumptions(action, PolicyNames(assets=(entry,))) for action in ACTIONS}
         name = tuple(asset)
-        for written, patterns in _parse_forbid_rules(rules):
+        for parsed_rule, patterns in _parse_forbid_rules(rules):
             if all(globs_overlap(pattern, name) for pattern in patterns):
-                for action in written.rule.actions:
-                    protections._add_rule_effects(written, premises[action], asset, classes)
+                for action in parsed_rule.rule.actions:
+                    protections._add_rule_effects(parsed_rule, premises[action], asset, classes)
         return protections
 
     def _add_rule_effects(
-        self, written: ParsedRule, premises: RequestAssumptions, asset: str, classes: Sequence[str]
+        self, parsed_rule: ParsedRule, premises: RequestAssumptions, asset: str, classes: Sequence[str]
     ) -> None:
         known = {
             "name": TextDomain("asset", only=frozenset([asset])),
             "column_class": TextDomain("column class"),
         }
-        state, effects = {**premises.initial_states[1], **known}, written.rule.effects
-        if not is_satisfiable_in_state(state, premises, written.policy):
+        state, effects = {**premises.initial_states[1], **known}, parsed_rule.rule.effects
+        if not is_satisfiable_in_state(state, premises, parsed_rule.policy):
             return
         for name in (*classes, "") if premises.action == "include" else ("",):
             state["column_class"] = TextDomain("column class", only=frozenset([name]))
-            if not is_satisfiable_in_state(state, premises, written.policy):
+            if not is_satisfiable_in_state(state, premises, parsed_rule.policy):
                 continue
-            self.rules_on[name].add(written.rule.id)
+            self.rules_by_class[name].add(parsed_rule.rule.id)
             if effects.mode is OutcomeKind.RESTRICT and is_always_satisfied_in_state(
-                state, premises, written.policy
+                state, premises, parsed_rule.policy
             ):
                 self.dropped.update([name] if premises.action == "include" else [])
-                self.obligations += (single for term in effects.obliges for single in _split_by_column(term))
+                self.obligations += (
+                    single for obligation in effects.obliges for single in _split_by_column(obligation)
+                )
             else:
-                self.conditional[json.dumps(written.policy, sort_keys=True)] = written.rule.id
+                self.conditional[json.dumps(parsed_rule.policy, sort_keys=True)] = parsed_rule.rule.id
 
     def is_dropped(self, name: str) -> bool:
         export = self.entry.export
         if export is not None and not name.startswith(WILDCARD):
-            lines, classes = get_export_settings(export), get_column_classes(self.entry, name)
-            if not lines.is_allowlisted(name):
+            export_settings, classes = get_export_settings(export), get_column_classes(self.entry, name)
+            if not export_settings.is_allowlisted(name):
                 return True
-            if lines.allows_classified_column(name, classes):
+            if export_settings.allows_classified_column(name, classes):
                 return False
         if export is not None and not export.any_column and name.startswith(WILDCARD):
             return True
@@ -159,7 +165,7 @@ class AssetProtections:
 
     def is_masked_or_dropped(self, name: str) -> bool:
         """Whether no value of a column is left."""
-        masks = [term.parameters for term in self.obligations if term.code == FIXED]
+        masks = [obligation.parameters for obligation in self.obligations if obligation.code == FIXED]
         if any(mask.get("class") in get_column_classes(self.entry, name) for mask in masks):
             return True
         masked = {
@@ -169,26 +175,26 @@ class AssetProtections:
         }
         return name.casefold() in masked or self.is_dropped(name)
 
-    def satisfies_obligation(self, wanted: Obligation) -> bool:
+    def satisfies_obligation(self, required: Obligation) -> bool:
         """Whether an obligation holds, or a stricter one."""
-        columns = resolve_obligation_columns(wanted.parameters) if wanted.code in REPLACEMENTS else []
+        columns = resolve_obligation_columns(required.parameters) if required.code in REPLACEMENTS else []
         if columns and self.is_masked_or_dropped(escape_column_name(columns[0])):
             return True
-        return any(_is_at_least_as_strict(term, wanted) for term in self.obligations)
+        return any(_is_at_least_as_strict(obligation, required) for obligation in self.obligations)
 
     def _describe_dropped_columns(self, names: Sequence[str]) -> str:
         """Name dropped columns and wildcards, and the columns that stay although such a wildcard matches them."""
-        unnamed = [name for name in names if name.startswith(WILDCARD)][_WILDCARDS_NAMED:]
-        phrase = f"drop {format_truncated_list([unescape_column_name(name) for name in names if name not in unnamed])}"
-        phrase += f" and {len(unnamed)} more" if unnamed else ""
+        omitted = [name for name in names if name.startswith(WILDCARD)][_WILDCARDS_LISTED_MAX:]
+        phrase = f"drop {format_truncated_list([unescape_column_name(name) for name in names if name not in omitted])}"
+        phrase += f" and {len(omitted)} more" if omitted else ""
         keys = {compute_policy_column_key(name) for name in names if name.startswith(WILDCARD)}
         matched = dict.fromkeys(
             column.name
             for column in self.entry.list_column_classes()
             if keys & compute_matching_keys(column.name)
         )
-        staying = [unescape_column_name(name) for name in matched if not self.is_dropped(name)]
-        return f"{phrase} (except {format_truncated_list(staying)})" if staying else phrase
+        retained = [unescape_column_name(name) for name in matched if not self.is_dropped(name)]
+        return f"{phrase} (except {format_truncated_list(retained)})" if retained else phrase
 
     @property
     def _allowlist(self) -> tuple[str, ...] | None:
@@ -211,19 +217,19 @@ class AssetProtections:
             if self._allowlist != ():
                 yield "scan its text values for contact details and account numbers"
             return
-        lines = get_export_settings(export)
+        export_settings = get_export_settings(export)
         if added := [
             name
             for name in weaker.columns
-            if not lines.is_allowlisted(name) and not other.is_masked_or_dropped(name)
+            if not export_settings.is_allowlisted(name) and not other.is_masked_or_dropped(name)
         ]:
             yield f"withhold {_format_column_list(added)}"
-        if personal := [name for name in weaker.personal if fold_case(name) not in lines.personal]:
+        if personal := [name for name in weaker.personal if fold_case(name) not in export_settings.personal]:
             yield f"block personal data in {_format_column_list(personal)}"
         if plain := [
             name
             for name in weaker.plain
-            if fold_case(name) not in lines.plain and not other.is_masked_or_dropped(name)
+            if fold_case(name) not in export_settings.plain and not other.is_masked_or_dropped(name)
         ]:
             yield from _describe_plain_checks(plain)
 
@@ -241,43 +247,45 @@ class AssetProtections:
         if self._allowlist is not None:
             # A list withholds every other column, whichever classes and rules there are.
             shown = []
-        elif kept := [name for name in shown if self.is_dropped(name)]:
-            yield self._describe_dropped_columns(kept)
+        elif no_longer_dropped := [name for name in shown if self.is_dropped(name)]:
+            yield self._describe_dropped_columns(no_longer_dropped)
         elif other._allowlist is None:
             yield from (
                 f"drop {f'columns of class {name}' if name else 'unclassified columns'}"
                 for name in sorted(self.dropped - other.dropped - {DROPPED})
             )
-        unclassed = (
+        declassified = (
             name
             for name in shown
             if get_column_classes(self.entry, name) - get_column_classes(other.entry, name)
         )
-        if lowered := [unescape_column_name(name) for name in unclassed if not self.is_dropped(name)]:
+        if lowered := [unescape_column_name(name) for name in declassified if not self.is_dropped(name)]:
             yield f"classify {format_truncated_list(lowered)}"
         listed, others = ({column.name for column in entry.columns} for entry in (self.entry, other.entry))
         others = others if other._allowlist is None else set(other._allowlist)
         if listed and other._allowlist != () and not set[str]() < others <= listed:
             yield "write only the columns listed in its entry"
         yield from (
-            _describe_obligation(term) for term in self.obligations if not other.satisfies_obligation(term)
+            _describe_obligation(obligation)
+            for obligation in self.obligations
+            if not other.satisfies_obligation(obligation)
         )
         yield from (
             f"apply rule {rule}" for key, rule in self.conditional.items() if key not in other.conditional
         )
 
 
-def _describe_obligation(term: Obligation) -> str:
+def _describe_obligation(obligation: Obligation) -> str:
     """Describe an obligation as a single verb phrase, which can follow "no longer"."""
-    form = convert_obligation_to_reason(term)
-    if not form.message:
-        return f"apply the obligation {form.describe()}"
-    days = get_grace_period_days(term.code, term.parameters)
+    reason = convert_obligation_to_reason(obligation)
+    if not reason.message:
+        return f"apply the obligation {reason.describe()}"
+    days = get_grace_period_days(obligation.code, obligation.parameters)
     if days is None:
-        return form.message
+        return reason.message
     # The full message puts the period in a separate clause, which would not read correctly after "no longer".
-    parameters = {name: value for name, value in term.parameters.items() if name != PERIOD}
-    action = convert_obligation_to_reason(Obligation(term.code, parameters)).message
+    parameters = {name: value for name, value in obligation.parameters.items() if name != PERIOD}
+    action = convert_obligation_to_reason(Obligation(obligation.code, parameters)).message
     return f"{action}, with withdrawals taking effect within {days} day{'' if days == 1 else 's'}"
 
 
@@ -295,41 +303,43 @@ def _format_column_list(columns: Iterable[str]) -> str:
     return ", ".join(map(unescape_column_name, columns))
 
 
-def _split_by_column(term: Obligation) -> list[Obligation]:
-    columns = resolve_obligation_columns(term.parameters) if term.code in REPLACEMENTS else []
-    named = (
-        parameters for name in columns for parameters in expand_class_to_columns(term.parameters, [name])
+def _split_by_column(obligation: Obligation) -> list[Obligation]:
+    columns = resolve_obligation_columns(obligation.parameters) if obligation.code in REPLACEMENTS else []
+    per_column = (
+        parameters
+        for name in columns
+        for parameters in expand_class_to_columns(obligation.parameters, [name])
     )
-    return [Obligation(term.code, parameters) for parameters in named] or [term]
+    return [Obligation(obligation.code, parameters) for parameters in per_column] or [obligation]
 
 
-def _is_coarser(term: Obligation, wanted: Obligation) -> bool:
+def _is_coarser(obligation: Obligation, required: Obligation) -> bool:
     """Whether the values of one generalization follow from those of another, as the year does from the month."""
-    match term.parameters, wanted.parameters:
+    match obligation.parameters, required.parameters:
         case {"to": "year"}, {"to": "month"}:
             return True
-        case {"first": int(kept)}, {"first": int(before)}:
-            return kept <= before
+        case {"first": int(length)}, {"first": int(before)}:
+            return length <= before
         case {"step": int(step)}, {"step": int(before)} if before:
             return step % before == 0
         case _:
             return False
 
 
-def _is_at_least_as_strict(term: Obligation, wanted: Obligation) -> bool:
-    parameters = dict(term.parameters)
+def _is_at_least_as_strict(obligation: Obligation, required: Obligation) -> bool:
+    parameters = dict(obligation.parameters)
     for name in _THRESHOLDS:
-        least, needed = parameters.get(name), wanted.parameters.get(name)
+        least, needed = parameters.get(name), required.parameters.get(name)
         if isinstance(least, int) and isinstance(needed, int):
             parameters[name] = min(least, needed)
-    if _is_coarser(term, wanted):
+    if _is_coarser(obligation, required):
         parameters |= {
-            name: wanted.parameters[name] for name in ("to", "first", "step") if name in wanted.parameters
+            name: required.parameters[name] for name in ("to", "first", "step") if name in required.parameters
         }
-    if "distinct" not in wanted.parameters:
+    if "distinct" not in required.parameters:
         # So many persons have at least so many rows.
         parameters.pop("distinct", None)
-    return (term.code, parameters) == (wanted.code, wanted.parameters)
+    return (obligation.code, parameters) == (required.code, required.parameters)
 
 
 class PolicyComparison:
@@ -357,9 +367,9 @@ class PolicyComparison:
             else []
             for policy in (self.before, self.after)
         )
-        new = (_describe_obligation(term) for term in after if term not in before)
-        masks = (term for term in before if term.code == FIXED and term not in after)
-        masked = [name for term in masks for name in resolve_obligation_columns(term.parameters)]
+        new = (_describe_obligation(obligation) for obligation in after if obligation not in before)
+        masks = (obligation for obligation in before if obligation.code == FIXED and obligation not in after)
+        masked = [name for obligation in masks for name in resolve_obligation_columns(obligation.parameters)]
         entry, dropped = self.after.find_entry(asset), list[str]()
         if entry and masked:
             effects = AssetProtections.from_rules(self.after.rules, entry, asset, self.classes)
@@ -369,7 +379,11 @@ class PolicyComparison:
     def find_widened_permit_rules(self) -> list[str]:
         """The ids of the `permit` rules that may allow more than the earlier ones."""
         before, after = (
-            [written for written in parse_rules(policy.rules).written if written.rule.effect == "permit"]
+            [
+                parsed_rule
+                for parsed_rule in parse_rules(policy.rules).rules
+                if parsed_rule.rule.effect == "permit"
+            ]
             for policy in (self.before, self.after)
         )
         return [
@@ -385,7 +399,7 @@ class PolicyComparison:
         return [
             phrase
             for phrase in self._diff_protections(self.before, self.after, asset, name)
-            if phrase != GOVERN
+            if phrase != GOVERN_PHRASE
         ]
 
     def find_newly_assigned_classes(self, assets: Iterable[str]) -> set[str]:
@@ -409,7 +423,10 @@ class PolicyComparison:
         if entry.export is not None and entry.export.columns and PERSONAL in inherited:
             return [f"treat more input columns as {PERSONAL}"]
         effects = AssetProtections.from_rules(self.after.rules, entry, asset, inherited)
-        withheld = {*effects.dropped, *(term.parameters.get("class") for term in effects.obligations)}
+        withheld = {
+            *effects.dropped,
+            *(obligation.parameters.get("class") for obligation in effects.obligations),
+        }
         return [
             f"withhold more input columns that have class {name}" for name in sorted(inherited & withheld)
         ]
@@ -419,13 +436,13 @@ class PolicyComparison:
         entry, counterpart = policy.find_entry(asset), other.find_entry(renamed)
         if entry is None:
             return []
-        phrases = [GOVERN] if counterpart is None else []
+        phrases = [GOVERN_PHRASE] if counterpart is None else []
         if (entry, policy.rules) != (counterpart, other.rules):
-            bare = AssetProtections(AssetRule(entry.pattern, entry.data_class))
+            unprotected = AssetProtections(AssetRule(entry.pattern, entry.data_class))
             weaker = (
                 AssetProtections.from_rules(other.rules, counterpart, renamed, self.classes)
                 if counterpart
-                else bare
+                else unprotected
             )
             phrases += AssetProtections.from_rules(
                 policy.rules, entry, asset, self.classes

@@ -18,7 +18,7 @@ FOLDERS_MAX: Final = 500
 FILE_BYTES_MAX: Final = 1_048_576
 """A larger file was not written by hand."""
 _NAME_CHARS_MAX: Final = 64
-_OTHER_CODE: Final = frozenset({"node_modules", "site-packages", "tests", "venv"})
+_SKIPPED_FOLDERS: Final = frozenset({"node_modules", "site-packages", "tests", "venv"})
 
 
 def find_script_outputs(folder: Path) -> list[ProjectAsset]:
@@ -36,10 +36,12 @@ def find_script_outputs(folder: Path) -> list[ProjectAsset]:
 def _iter_python_files(folder: Path) -> Iterator[Path]:
     folders = [folder]
     for directory in islice(folders, FOLDERS_MAX):
-        for _, inside, files in islice(os.walk(directory), 1):
+        for _, subfolders, files in islice(os.walk(directory), 1):
             if "pyvenv.cfg" not in files:
                 folders += (
-                    directory / name for name in sorted(inside) if name[0] != "." and name not in _OTHER_CODE
+                    directory / name
+                    for name in sorted(subfolders)
+                    if name[0] != "." and name not in _SKIPPED_FOLDERS
                 )
                 yield from (directory / name for name in sorted(files) if name.endswith(".py"))
 
@@ -65,23 +67,27 @@ def _parse_step_outputs(path: Path) -> Iterator[ProjectAsset]:
         for item in block.items:
             match item.context_expr:
                 case ast.Call(func=ast.Attribute(attr="step") | ast.Name(id="step"), keywords=keywords):
-                    named = {keyword.arg: _extract_asset_names(keyword.value, values) for keyword in keywords}
-                    for asset in named.get("outputs", ()):
-                        yield ProjectAsset(asset, mentioned=mentioned, parents=named.get("inputs", ()))
+                    assets_by_keyword = {
+                        keyword.arg: _extract_asset_names(keyword.value, values) for keyword in keywords
+                    }
+                    for asset in assets_by_keyword.get("outputs", ()):
+                        yield ProjectAsset(
+                            asset, mentioned=mentioned, parents=assets_by_keyword.get("inputs", ())
+                        )
                 case _:
                     pass
 
 
-def _extract_asset_names(listed: ast.expr, values: Mapping[str, ast.expr]) -> tuple[str, ...]:
+def _extract_asset_names(expression: ast.expr, values: Mapping[str, ast.expr]) -> tuple[str, ...]:
     """The names in a list of strings and of calls such as `Asset("patients")`, or of variables with such `values`."""
 
     def resolve_variable(node: ast.expr) -> ast.expr:
         return values.get(node.id, node) if isinstance(node, ast.Name) else node
 
-    listed = resolve_variable(listed)
-    entries = map(resolve_variable, listed.elts if isinstance(listed, ast.List | ast.Tuple) else [])
-    firsts = (entry.args[0] if isinstance(entry, ast.Call) and entry.args else entry for entry in entries)
-    return tuple(filter(None, map(_get_string_literal, firsts)))
+    expression = resolve_variable(expression)
+    entries = map(resolve_variable, expression.elts if isinstance(expression, ast.List | ast.Tuple) else [])
+    name_nodes = (entry.args[0] if isinstance(entry, ast.Call) and entry.args else entry for entry in entries)
+    return tuple(filter(None, map(_get_string_literal, name_nodes)))
 
 
 def _get_string_literal(node: ast.AST) -> str:

@@ -41,10 +41,10 @@ def find_shadowed_exports(source: PolicySource, assets: Collection[str] = ()) ->
             continue
         shadowing = [pattern for pattern in earlier if are_patterns_overlapping(pattern, entry.pattern)]
         matched = [asset for asset in assets if matches_pattern(entry.pattern, asset)] if shadowing else []
-        taken = [asset for asset in matched if (first := policy.find_entry(asset)) and _can_shadow(first)]
+        shadowed = [asset for asset in matched if (first := policy.find_entry(asset)) and _can_shadow(first)]
         # `pattern_behind` already reports an entry that never applies, but it lists no assets.
-        taken += (pattern for pattern in shadowing if not is_pattern_within(entry.pattern, pattern))
-        if names := sorted({AssetName.from_id(name).unescaped_path for name in taken}):
+        shadowed += (pattern for pattern in shadowing if not is_pattern_within(entry.pattern, pattern))
+        if names := sorted({AssetName.from_id(name).unescaped_path for name in shadowed}):
             yield build_key_warning(
                 source.lines.document,
                 ("assets", position, "pattern"),

@@ -27,21 +27,23 @@ def is_safe_folder_name(coalition: str) -> bool:
     return re.fullmatch(r"\w[\w .-]*", coalition) is not None
 
 
-def regenerate_policy_files(path: Path, held: CoalitionFile) -> dict[Path, str]:
+def regenerate_policy_files(path: Path, coalition_file: CoalitionFile) -> dict[Path, str]:
     """The texts that a missing or outdated policy file needs. Empty if the file is in force, or has edits of its own.
 
     Raises:
         ConfigError: the policy in force has other changes than lists of columns.
     """
-    in_force = get_epoch_policies(held, held.epochs[-1])
+    active_policies = get_epoch_policies(coalition_file, coalition_file.epochs[-1])
     if path.exists():
         source = read_policy(path)
-        if not _is_from_earlier_epoch(source, held):
+        if not _is_from_earlier_epoch(source, coalition_file):
             return {}
-        texts = {source.rules_path: source.lines.written, path: source.lines.document.text}
-        candidates = [(texts, policy) for name, policy in in_force.items() if name == source.name]
+        texts = {source.rules_path: source.lines.source_rules, path: source.lines.document.text}
+        candidates = [(texts, policy) for name, policy in active_policies.items() if name == source.name]
     else:
-        candidates = [(_build_initial_policy_files(path, policy), policy) for policy in in_force.values()]
+        candidates = [
+            (_build_initial_policy_files(path, policy), policy) for policy in active_policies.values()
+        ]
     for texts, policy in candidates:
         with suppress(ConfigError):
             texts[path] = _apply_column_lists(read_policy(path, texts), policy)
@@ -49,7 +51,7 @@ def regenerate_policy_files(path: Path, held: CoalitionFile) -> dict[Path, str]:
                 return texts
     raise ConfigError(
         f"{path} is missing or out of date, and Comity can't regenerate it from the active policy of"
-        f" {held.name}. Get the policy files from the member that proposed them, or specify a file with"
+        f" {coalition_file.name}. Get the policy files from the member that proposed them, or specify a file with"
         " --policy."
     )
 
@@ -73,11 +75,14 @@ def _with_sorted_lists(entry: AssetRule) -> AssetRule:
     return replace(entry, export=replace(entry.export, columns=columns, withheld=withheld))
 
 
-def _is_from_earlier_epoch(source: PolicySource, held: CoalitionFile) -> bool:
+def _is_from_earlier_epoch(source: PolicySource, coalition_file: CoalitionFile) -> bool:
     """Whether a file has the rules of an earlier epoch, and not those in force."""
     *earlier, newest = (
-        any(compiles_to_policy(source, policy) for policy in get_epoch_policies(held, epoch).values())
-        for epoch in held.epochs
+        any(
+            compiles_to_policy(source, policy)
+            for policy in get_epoch_policies(coalition_file, epoch).values()
+        )
+        for epoch in coalition_file.epochs
     )
     return any(earlier) and not newest
 
@@ -90,23 +95,23 @@ def _build_initial_policy_files(path: Path, policy: Policy) -> dict[Path, str]:
 
 
 def _apply_column_lists(source: PolicySource, policy: Policy) -> str:
-    text = PolicyEditor(source.lines.document)
+    editor = PolicyEditor(source.lines.document)
     for data_class in set(policy.closed).difference(source.policy.closed):
-        text.close_data_class(data_class)
+        editor.close_data_class(data_class)
     for entry in policy.assets:
-        lines = _build_export_settings(entry.export) if entry.export else {}
-        if lines:
+        settings = _build_export_settings(entry.export) if entry.export else {}
+        if settings:
             # A star is no member's name, but only the star of a pattern matches it.
-            text.add_column_decisions(entry.pattern, lines)
-    return text.document.text
+            editor.add_column_decisions(entry.pattern, settings)
+    return editor.document.text
 
 
 def _build_export_settings(export: Export) -> dict[str, list[str]]:
-    lines = {
+    settings = {
         "keep": [name for name in export.columns if name not in (*export.replaced, *export.personal)],
         "mask": export.replaced,
         "keep_personal": export.personal,
         "plain": export.plain,
         "withhold": export.withheld,
     }
-    return {line: list(map(unescape_column_name, names)) for line, names in lines.items() if names}
+    return {key: list(map(unescape_column_name, names)) for key, names in settings.items() if names}

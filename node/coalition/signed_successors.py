@@ -79,42 +79,46 @@ def record_signed_draft(
         ConfigError: another successor of the same epoch was signed here before, or another member has proposed one and
             cannot sign this one; or the note cannot be kept.
     """
-    before = decode_epoch(draft).previous if draft is not None else None
-    if draft is None or before is None or requires_ballot(draft):
+    previous_epoch = decode_epoch(draft).previous if draft is not None else None
+    if draft is None or previous_epoch is None or requires_ballot(draft):
         return False
     path = home.signed_successors
-    wanted = SignedDraftEntry(draft.id.hex(), draft.header.member, here=drafted_now)
+    new_entry = SignedDraftEntry(draft.id.hex(), draft.header.member, here=drafted_now)
     with _lock_signed_drafts(path):
         signed = _read_signed_drafts(path)
-        kept = signed.get(before.hex(), wanted)
-        if drafted_now and kept is wanted:
-            _require_no_rival_proposal(home, member, before)
-        if kept.draft == wanted.draft:
-            wanted = kept
-        elif not (drafted_now and kept.here):
-            cure = (
-                f"Agree with {wanted.drafter} on which draft to use. If you choose this one, remove"
+        stored_entry = signed.get(previous_epoch.hex(), new_entry)
+        if drafted_now and stored_entry is new_entry:
+            _require_no_rival_proposal(home, member, previous_epoch)
+        if stored_entry.draft == new_entry.draft:
+            new_entry = stored_entry
+        elif not (drafted_now and stored_entry.here):
+            fix = (
+                f"Agree with {new_entry.drafter} on which draft to use. If you choose this one, remove"
                 f" your own draft's entry from {path} and sign again. Only one of you may do this."
-                if kept.here
+                if stored_entry.here
                 else f"Finish signing the first draft. Remove its entry from {path} only if every copy of"
                 " that draft has been destroyed."
             )
-            if not kept.sent:
-                cure += (
+            if not stored_entry.sent:
+                fix += (
                     " If your signature has never left this machine, you can withdraw it with: comity"
-                    f" coalition sign {kept.draft[:16]} --undo --home {home.quoted_path}"
+                    f" coalition sign {stored_entry.draft[:16]} --undo --home {home.quoted_path}"
                 )
             raise ConfigError(
-                f"Can't sign draft {wanted.draft[:16]}, because {member} has already signed a different"
-                f" draft of epoch {draft.header.number} from this node directory ({kept.draft[:16]}, by"
-                f" {kept.drafter}). A member may sign only one draft of each epoch, because the coalition"
-                f" would split in two if all members signed both. {cure}"
+                f"Can't sign draft {new_entry.draft[:16]}, because {member} has already signed a different"
+                f" draft of epoch {draft.header.number} from this node directory ({stored_entry.draft[:16]}, by"
+                f" {stored_entry.drafter}). A member may sign only one draft of each epoch, because the coalition"
+                f" would split in two if all members signed both. {fix}"
             )
         if file is not None:
-            wanted = replace(wanted, files=tuple(dict.fromkeys((*wanted.files, str(file.absolute())))))
+            new_entry = replace(
+                new_entry, files=tuple(dict.fromkeys((*new_entry.files, str(file.absolute()))))
+            )
         # An earlier draft of this home may have left, so the note of a later one is never taken back.
-        is_replaced = kept.draft != wanted.draft
-        _write_signed_drafts(path, signed | {before.hex(): replace(wanted, sent=wanted.sent or is_replaced)})
+        is_replaced = stored_entry.draft != new_entry.draft
+        _write_signed_drafts(
+            path, signed | {previous_epoch.hex(): replace(new_entry, sent=new_entry.sent or is_replaced)}
+        )
         return is_replaced
 
 
@@ -122,7 +126,7 @@ def record_new_draft(home: NodeDirectory, member: str, file: CoalitionFile, out:
     """Note a draft that a command has just made, and will write to `out`. Warn if it replaces another one.
 
     Raises:
-        ConfigError: as `keep_to_successor`.
+        ConfigError: as `record_signed_draft`.
     """
     if not record_signed_draft(home, member, file.draft, drafted_now=True, file=out):
         return []
@@ -144,11 +148,13 @@ def mark_signature_sent(home: NodeDirectory, draft: SignedRecord) -> None:
     if path.exists():
         with _lock_signed_drafts(path):
             signed = _read_signed_drafts(path)
-            sent = {k: replace(note, sent=True) for k, note in signed.items() if note.draft == draft.id.hex()}
+            sent = {
+                k: replace(entry, sent=True) for k, entry in signed.items() if entry.draft == draft.id.hex()
+            }
             _write_signed_drafts(path, signed | sent)
 
 
-def find_unsent_signature(home: NodeDirectory, member: str, named: Path | str) -> tuple[str, list[Path]]:
+def find_unsent_signature(home: NodeDirectory, member: str, file_or_id: Path | str) -> tuple[str, list[Path]]:
     """The id of a draft that was signed here, and the files that are known to have the signature.
 
     Args:
@@ -157,28 +163,41 @@ def find_unsent_signature(home: NodeDirectory, member: str, named: Path | str) -
     Raises:
         ConfigError: no such draft was signed here; or the home shows that the signature has left it.
     """
-    begins = named if isinstance(named, str) else _read_latest_epoch_id(named)
-    noted = [
-        note
-        for note in _read_signed_drafts(home.signed_successors).values()
-        if begins and note.draft.startswith(begins)
+    id_prefix = file_or_id if isinstance(file_or_id, str) else _read_latest_epoch_id(file_or_id)
+    matches = [
+        entry
+        for entry in _read_signed_drafts(home.signed_successors).values()
+        if id_prefix and entry.draft.startswith(id_prefix)
     ]
-    if len(noted) != 1:
+    if len(matches) != 1:
         raise ConfigError(
-            f"{named}: this node directory has no recorded signature by {member} that uniquely matches this"
+            f"{file_or_id}: this node directory has no recorded signature by {member} that uniquely matches this"
             " draft, so there is nothing to withdraw."
         )
-    (kept,) = noted
-    places = home.list_coalitions()
-    joined = {epoch.id.hex() for place in places for epoch in read_coalition_file(place.coalition).epochs}
-    proposed = {_read_latest_epoch_id(path) for place in places for path in place.proposals.glob("*.toml")}
-    refusal = f"Can't withdraw your signature from draft {kept.draft[:16]}"
-    if kept.draft in joined:
+    (stored_entry,) = matches
+    directories = home.list_coalitions()
+    joined = {
+        epoch.id.hex()
+        for directory in directories
+        for epoch in read_coalition_file(directory.coalition).epochs
+    }
+    proposed = {
+        _read_latest_epoch_id(path)
+        for directory in directories
+        for path in directory.proposals.glob("*.toml")
+    }
+    refusal = f"Can't withdraw your signature from draft {stored_entry.draft[:16]}"
+    if stored_entry.draft in joined:
         raise ConfigError(f"{refusal}, because this node has already joined that epoch.")
-    if kept.sent or kept.draft in proposed:
+    if stored_entry.sent or stored_entry.draft in proposed:
         raise ConfigError(f"{refusal}, because other members may already have received the signature.")
-    files = [*map(Path, kept.files), *([named.absolute()] if isinstance(named, Path) else [])]
-    return kept.draft, [path for path in dict.fromkeys(files) if _read_latest_epoch_id(path) == kept.draft]
+    files = [
+        *map(Path, stored_entry.files),
+        *([file_or_id.absolute()] if isinstance(file_or_id, Path) else []),
+    ]
+    return stored_entry.draft, [
+        path for path in dict.fromkeys(files) if _read_latest_epoch_id(path) == stored_entry.draft
+    ]
 
 
 def undo_signature(home: NodeDirectory, draft: str, files: Iterable[Path]) -> None:
@@ -190,7 +209,7 @@ def undo_signature(home: NodeDirectory, draft: str, files: Iterable[Path]) -> No
     path = home.signed_successors
     with _lock_signed_drafts(path):
         signed = _read_signed_drafts(path)
-        if any(note.sent for note in signed.values() if note.draft == draft):
+        if any(entry.sent for entry in signed.values() if entry.draft == draft):
             raise ConfigError(
                 f"Can't withdraw your signature from draft {draft[:16]}, because the signature was just"
                 " submitted to the node."
@@ -198,7 +217,9 @@ def undo_signature(home: NodeDirectory, draft: str, files: Iterable[Path]) -> No
         for file in files:
             file.unlink(missing_ok=True)
             sync_folder(file.parent)
-        _write_signed_drafts(path, {before: note for before, note in signed.items() if note.draft != draft})
+        _write_signed_drafts(
+            path, {previous_epoch: entry for previous_epoch, entry in signed.items() if entry.draft != draft}
+        )
 
 
 def _read_latest_epoch_id(path: Path) -> str:
@@ -222,13 +243,17 @@ def _write_signed_drafts(path: Path, signed: dict[str, SignedDraftEntry]) -> Non
     write_file(path, msgspec.json.format(msgspec.json.encode(signed), indent=2))
 
 
-def _require_no_rival_proposal(home: NodeDirectory, member: str, before: bytes) -> None:
+def _require_no_rival_proposal(home: NodeDirectory, member: str, previous_epoch: bytes) -> None:
     """Refuse a draft if another member has proposed a successor of the same epoch, because it may sign no other."""
     for path in sorted(home.proposals.glob("*.toml")):
         draft = None
         with suppress(ConfigError):
             draft = read_coalition_file(path).draft
-        if draft is not None and draft.header.member != member and decode_epoch(draft).previous == before:
+        if (
+            draft is not None
+            and draft.header.member != member
+            and decode_epoch(draft).previous == previous_epoch
+        ):
             drafter = draft.header.member
             raise ConfigError(
                 f"{drafter} has already proposed epoch {draft.header.number}. Without ballots, each member"

@@ -18,14 +18,17 @@ from comity.node.coalition.policy_file_keys import KeyEntry, MeasureEntry, Table
 from comity.node.messages.escaping import quote_if_needed
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX
-from comity.protocol.pooling.records import ANSWERS, POOLED
+from comity.protocol.pooling.records import POOLED, SITE_RESPONSES
 from comity.protocol.pooling.terms import CUTOFFS_MAX, EDGES_MAX, Column, ColumnType, TableTerms
 from comity.protocol.serialization.identifiers import is_pattern_within
 from comity.protocol.serialization.toml_document import KeyPath, TomlDocument, suggest_closest_name
 
-ENTRIES: Final = (AssetRule(f"*/{ANSWERS}/**", "answers"), AssetRule(f"*/{POOLED}/**", "pooled"))
+DEFAULT_POOLING_ENTRIES: Final = (
+    AssetRule(f"*/{SITE_RESPONSES}/**", "answers"),
+    AssetRule(f"*/{POOLED}/**", "pooled"),
+)
 _TYPES: Final = get_args(ColumnType)
-_TYPE_OF: Final[dict[type, str]] = {
+_COLUMN_TYPE_BY_PYTHON_TYPE: Final[dict[type, str]] = {
     str: "text",
     int: "integer",
     bool: "boolean",
@@ -36,33 +39,33 @@ _EDGE: Final = re.compile(r"-?[0-9]{1,18}(\.[0-9]{1,18})?")
 
 
 def list_missing_pooling_entries(
-    tables: Sequence[TableTerms], written: Sequence[AssetRule]
+    tables: Sequence[TableTerms], declared: Sequence[AssetRule]
 ) -> tuple[AssetRule, ...]:
     """The entries for answers and pooled results that a policy with some tables still needs."""
-    lacking = (
+    missing = (
         entry
-        for entry in ENTRIES
-        if not any(is_pattern_within(entry.pattern, own.pattern) for own in written)
+        for entry in DEFAULT_POOLING_ENTRIES
+        if not any(is_pattern_within(entry.pattern, declared_entry.pattern) for declared_entry in declared)
     )
-    return tuple(lacking) if tables else ()
+    return tuple(missing) if tables else ()
 
 
 def parse_pooled_tables(document: TomlDocument, entries: Sequence[TableEntry]) -> tuple[TableTerms, ...]:
     """Raises: ConfigError: naming the line and the key."""
     names = [entry.name for entry in entries]
-    for place, name in enumerate(names):
-        if names.index(name) != place:
+    for index, name in enumerate(names):
+        if names.index(name) != index:
             raise document.build_error(
-                ("tables", place, "name"),
+                ("tables", index, "name"),
                 f"table {name} is defined more than once. Rename or remove one of the definitions.",
             )
     return tuple(
-        _parse_table_terms(document, ("tables", place), entry) for place, entry in enumerate(entries)
+        _parse_table_terms(document, ("tables", index), entry) for index, entry in enumerate(entries)
     )
 
 
 def _parse_table_terms(document: TomlDocument, key: KeyPath, entry: TableEntry) -> TableTerms:
-    columns, spelled = dict[str, Column](), dict[str, str]()
+    columns, original_names = dict[str, Column](), dict[str, str]()
     for role, name in (*product(["keys"], entry.keys), *product(["measures"], entry.measures)):
         try:
             if name.casefold() == (entry.person or "").casefold():
@@ -70,9 +73,9 @@ def _parse_table_terms(document: TomlDocument, key: KeyPath, entry: TableEntry) 
                     "the `person` column can't also be a key or a measure (a column to group by or to"
                     " aggregate). Remove it from this list."
                 )
-            if spelled.setdefault(name.casefold(), name) != name:
+            if original_names.setdefault(name.casefold(), name) != name:
                 raise ValueError(
-                    f"column names are case-insensitive. Use the spelling {spelled[name.casefold()]}"
+                    f"column names are case-insensitive. Use the spelling {original_names[name.casefold()]}"
                     " throughout."
                 )
             if role == "keys":
@@ -112,10 +115,10 @@ def _build_typed_column(name: str, entry: KeyEntry | MeasureEntry) -> Column:
     return Column(name, cast("ColumnType", entry.type), places=entry.places or 0)
 
 
-def _parse_key_column(name: str, written: str | tuple[Any, ...] | KeyEntry) -> Column:
-    if isinstance(written, tuple):
-        written = KeyEntry(_TYPE_OF.get(written[0].__class__, "text"), values=written)
-    entry = KeyEntry(written) if isinstance(written, str) else written
+def _parse_key_column(name: str, declared: str | tuple[Any, ...] | KeyEntry) -> Column:
+    if isinstance(declared, tuple):
+        declared = KeyEntry(_COLUMN_TYPE_BY_PYTHON_TYPE.get(declared[0].__class__, "text"), values=declared)
+    entry = KeyEntry(declared) if isinstance(declared, str) else declared
     column = _build_typed_column(name, entry)
     return replace(
         column,
@@ -128,7 +131,7 @@ def _format_key_value(column: Column, value: object) -> str:
     """A listed value as SQL casts it to text."""
     text = str(value)
     with suppress(ValueError, ArithmeticError):
-        match column.type, _TYPE_OF.get(type(value)):
+        match column.type, _COLUMN_TYPE_BY_PYTHON_TYPE.get(type(value)):
             case "text", "text" if 0 < len(text) <= COLUMN_CHARS_MAX:
                 return text
             case "integer", "integer" if abs(int(text)) < 2**63:
@@ -149,8 +152,8 @@ def _format_key_value(column: Column, value: object) -> str:
     )
 
 
-def _parse_measure_column(name: str, written: str | MeasureEntry, key: Column | None) -> Column:
-    entry = MeasureEntry(written) if isinstance(written, str) else written
+def _parse_measure_column(name: str, declared: str | MeasureEntry, key: Column | None) -> Column:
+    entry = MeasureEntry(declared) if isinstance(declared, str) else declared
     column = _build_typed_column(name, entry)
     if column.sql_type != (key or column).sql_type:
         raise ValueError(
@@ -194,9 +197,9 @@ def _parse_bin_range(bins: dict[str, int | float]) -> list[int | float]:
         raise ValueError(
             f"unknown key {min(unknown)!r:.40} in `bins`; {suggest_closest_name(min(unknown), names)}"
         )
-    if lacking := names - bins.keys():
+    if missing := names - bins.keys():
         raise ValueError(
-            f"`bins` is missing `{min(lacking)}`. Specify a range such as {{ from = 0, to = 100, step = 5 }}."
+            f"`bins` is missing `{min(missing)}`. Specify a range such as {{ from = 0, to = 100, step = 5 }}."
         )
     return [bins[name] for name in names]
 
@@ -229,8 +232,8 @@ def lint_pooled_tables(
 ) -> Iterator[ClassificationWarning]:
     """Terms under which no answer would arrive. `members` and `classes` of authority are empty if they are unknown."""
     released = [[release.data_class for release in other.releases] for other in policies if other.releases]
-    for place, terms in enumerate(policy.tables):
-        key, approval = ("tables", place), terms.approval
+    for index, terms in enumerate(policy.tables):
+        key, approval = ("tables", index), terms.approval
         for name in (name for name in terms.askers if members and name not in members):
             yield ClassificationWarning(
                 (*key, "askers"),
@@ -243,8 +246,10 @@ def lint_pooled_tables(
             yield ClassificationWarning(
                 (*key, "approval"), "name_unpublished", message, suggest_closest_name(approval, classes)
             )
-        answers = f"*/{ANSWERS}/{terms.name}/*"
-        entry = next((entry for entry in policy.assets if is_pattern_within(answers, entry.pattern)), None)
+        response_pattern = f"*/{SITE_RESPONSES}/{terms.name}/*"
+        entry = next(
+            (entry for entry in policy.assets if is_pattern_within(response_pattern, entry.pattern)), None
+        )
         if entry is None:
             continue
         if not all(any(is_class_within(entry.data_class, name) for name in names) for names in released):

@@ -32,18 +32,19 @@ class AssetTypoDetector:
         return any(entry.pattern in exact for entry in self._policy.assets)
 
     def iter_warnings(self, asset: str) -> Iterator[str]:
-        for typed, meant in self._iter_corrections(asset):
-            own, entry = self._policy.find_entry(asset), self._policy.find_entry(meant)
-            if entry is None or entry is own:
+        for typed, intended in self._iter_corrections(asset):
+            matched_entry, entry = self._policy.find_entry(asset), self._policy.find_entry(intended)
+            if entry is None or entry is matched_entry:
                 continue
-            if own is not None and typed in split_asset_name(own.pattern):
+            if matched_entry is not None and typed in split_asset_name(matched_entry.pattern):
                 continue
-            if missed := PolicyComparison(self._policy, self._policy).list_protections_lost_by_rename(
-                meant, asset
-            ):
+            if missed_protections := PolicyComparison(
+                self._policy, self._policy
+            ).list_protections_lost_by_rename(intended, asset):
                 yield (
                     f"{AssetName.from_id(asset).unescaped_path} almost matches the stricter policy entry"
-                    f" {unescape_asset_names(entry.pattern)}, under which Comity would {'; '.join(missed)}. If"
+                    f" {unescape_asset_names(entry.pattern)},"
+                    f" under which Comity would {'; '.join(missed_protections)}. If"
                     " the asset name is a typo, correct it. Otherwise, add a separate policy entry for the"
                     " asset."
                 )
@@ -51,11 +52,11 @@ class AssetTypoDetector:
     def _iter_corrections(self, asset: str) -> Iterator[tuple[str, str]]:
         """Each part of a name that may be mistyped, with the whole name after its correction."""
         parts = split_asset_name(asset)
-        for place, part in enumerate(parts[1:], 1):
-            alike = {other for key in _build_deletion_variants(part) for other in self._parts.get(key, ())}
-            for other in sorted(alike - {part}):
+        for index, part in enumerate(parts[1:], 1):
+            similar = {other for key in _build_deletion_variants(part) for other in self._parts.get(key, ())}
+            for other in sorted(similar - {part}):
                 if _is_mistyped(part, other):
-                    yield part, "/".join([*parts[:place], other, *parts[place + 1 :]])
+                    yield part, "/".join([*parts[:index], other, *parts[index + 1 :]])
 
 
 def _normalize_name(name: str) -> str:
@@ -65,18 +66,18 @@ def _normalize_name(name: str) -> str:
 def _build_deletion_variants(name: str) -> set[str]:
     """A name whole, and without any one of its letters."""
     letters = _normalize_name(name)
-    return {letters[:place] + letters[place + 1 :] for place in range(len(letters) + 1)}
+    return {letters[:index] + letters[index + 1 :] for index in range(len(letters) + 1)}
 
 
 def _is_mistyped(name: str, other: str) -> bool:
     """Whether two names with a common shortened form differ by a mistake. Numbers and marks such as `_a` are meant."""
-    typed, meant = _normalize_name(name), _normalize_name(other)
-    if typed == meant:
+    typed, intended = _normalize_name(name), _normalize_name(other)
+    if typed == intended:
         return re.findall(r"\d+", name) == re.findall(r"\d+", other)
-    if len(meant) < _LETTERS_MIN:
+    if len(intended) < _LETTERS_MIN:
         return False
     if re.findall("[a-z]{3,}", name.lower()) == re.findall("[a-z]{3,}", other.lower()):
         return False
-    if len(typed) != len(meant):
+    if len(typed) != len(intended):
         return True
-    return sorted(typed) == sorted(meant) or sum(map(str.__ne__, typed, meant)) == 1
+    return sorted(typed) == sorted(intended) or sum(map(str.__ne__, typed, intended)) == 1

@@ -48,22 +48,22 @@ def index_classified_columns(rules: Iterable[AssetRule]) -> dict[bytes, str]:
 
 
 def find_unclassified_columns(
-    classed: Mapping[bytes, str], asset: str, columns: Sequence[str], contacts: Mapping[str, str]
+    classified: Mapping[bytes, str], asset: str, columns: Sequence[str], contacts: Mapping[str, str]
 ) -> Iterator[ClassificationGap]:
     """Name those of some unclassed columns that look personal, or whose name another entry classes.
 
     Args:
         contacts: further unclassed columns, each with the kind of values that a step has seen in it.
     """
-    looks = detect_personal_columns(asset, columns)
+    detected = detect_personal_columns(asset, columns)
     reasons = {
-        name: classed.get(_compute_column_key(name)) or f"looks like {looks[name]}"
+        name: classified.get(_compute_column_key(name)) or f"looks like {detected[name]}"
         for name in columns
-        if _compute_column_key(name) in classed or name in looks
+        if _compute_column_key(name) in classified or name in detected
     }
     reasons |= {name: f"its values look like {describe_values(kind)}" for name, kind in contacts.items()}
     if reasons:
-        listed = format_truncated_list([f"{name} ({why})" for name, why in reasons.items()])
+        listed = format_truncated_list([f"{name} ({reason})" for name, reason in reasons.items()])
         yield {
             "asset": asset,
             "columns": list(reasons),
@@ -82,14 +82,16 @@ def build_propagation_gap_notice(asset: str, source: str) -> ClassificationGap:
 
 def find_policy_classification_gaps(policy: Policy) -> Iterator[ClassificationGap]:
     """The entries that lower a class, and the gap that a policy without a last pattern for all assets has."""
-    classed = index_classified_columns(policy.list_entries())
+    classified = index_classified_columns(policy.list_entries())
     for rule in policy.assets:
         lowered = [
-            c.name for c in rule.columns if c.column_class == PLAIN and compute_column_key(c.name) in classed
+            c.name
+            for c in rule.columns
+            if c.column_class == PLAIN and compute_column_key(c.name) in classified
         ]
         if lowered:
             text = format_truncated_list(
-                [f"{unescape_column_name(name)} ({classed[compute_column_key(name)]})" for name in lowered]
+                [f"{unescape_column_name(name)} ({classified[compute_column_key(name)]})" for name in lowered]
             )
             columns = [unescape_column_name(name) for name in lowered]
             yield {
@@ -97,7 +99,7 @@ def find_policy_classification_gaps(policy: Policy) -> Iterator[ClassificationGa
                 "columns": columns,
                 "message": f"the policy entry reclassifies {text} as {PLAIN}",
             }
-    if classed and all(AssetName.from_id(rule.pattern).path != "**" for rule in policy.assets):
+    if classified and all(AssetName.from_id(rule.pattern).path != "**" for rule in policy.assets):
         text = (
             "the policy has no catch-all entry with this pattern, so column classes stop propagating at the"
             " first asset that no pattern matches"
@@ -120,26 +122,27 @@ def find_dbt_classification_gaps(
         raise ConfigError(
             f"The dbt project has a dependency cycle between these models: {format_truncated_list(exc.args[1])}"
         ) from exc
-    classed: dict[str, set[bytes]] = {}
-    elsewhere = index_classified_columns(policy.list_entries())
+    classified: dict[str, set[bytes]] = {}
+    policy_classified = index_classified_columns(policy.list_entries())
     for table in (by_id[table_id] for table_id in order):
-        asset, traced = entries.to_asset_id(table.asset), table.described()
+        asset, traced = entries.to_asset_id(table.asset), table.load_columns()
         index = entries.find_matching_entry(asset)
         listed = entries.rules[index].columns if index is not None else ()
-        named = entries.rules[index].column_classes if index is not None else ()
-        parent = next((by_id[source].asset for source in table.parents if classed[source]), "")
-        keys = set[bytes]().union(*(classed[source] for source in table.parents))
+        entry_classes = entries.rules[index].column_classes if index is not None else ()
+        parent = next((by_id[source].asset for source in table.parents if classified[source]), "")
+        keys = set[bytes]().union(*(classified[source] for source in table.parents))
         keys.update(
-            compute_policy_column_key(column.name) for column in named if column.column_class != PLAIN
+            compute_policy_column_key(column.name) for column in entry_classes if column.column_class != PLAIN
         )
         keys |= {
             _compute_column_key(name)
-            for name, read in traced.sources.items()
-            if (keys and ALL_COLUMNS in read) or any(_matches_keys(column, keys) for column in read)
+            for name, source_columns in traced.sources.items()
+            if (keys and ALL_COLUMNS in source_columns)
+            or any(_matches_keys(column, keys) for column in source_columns)
         }
         if listed:
             keys = {compute_column_key(column.name) for column in listed if column.column_class != PLAIN}
-        classed[table.id] = keys | {
+        classified[table.id] = keys | {
             _compute_column_key(name) for name, kind in traced.classes.items() if kind != PLAIN
         }
         if parent and index is None:
@@ -147,14 +150,14 @@ def find_dbt_classification_gaps(
         if listed:
             continue
         if parent and not traced.complete:
-            then = "may cause the step to be refused" if traced.is_checked else "may lose their class"
-            unread = (
+            consequence = "may cause the step to be refused" if traced.is_checked else "may lose their class"
+            message = (
                 f"Comity can't fully analyze this model's code, so any columns from {parent} that the model"
-                f" renames {then}"
+                f" renames {consequence}"
             )
-            yield {"asset": asset, "columns": [], "message": unread}
-        decided = keys | {compute_policy_column_key(column.name) for column in named}
+            yield {"asset": asset, "columns": [], "message": message}
+        decided = keys | {compute_policy_column_key(column.name) for column in entry_classes}
         names = [
             name for name in table.columns if name not in traced.classes and not _matches_keys(name, decided)
         ]
-        yield from find_unclassified_columns(elsewhere, asset, names, {})
+        yield from find_unclassified_columns(policy_classified, asset, names, {})

@@ -31,18 +31,20 @@ async def fetch_statement_field(service: CoalitionService, intent: bytes) -> Any
 async def _fetch_sql_statement(service: CoalitionService, intent: bytes) -> SqlStatement | None:
     """The statement that has the digest of an intent's code. None if there is none, or if its node does not give it."""
     core = service.core
-    asked = await service.call(lambda: core.holdings.get(intent, Intent))
-    if asked is None or asked.body.run.orchestrator != ORCHESTRATOR:
+    intent_record = await service.call(lambda: core.record_set.get(intent, Intent))
+    if intent_record is None or intent_record.body.run.orchestrator != ORCHESTRATOR:
         return None
-    digest, requests = asked.body.code.digest, core.coalitions.agent_requests
-    if asked.member == core.identity.member:
+    digest, requests = intent_record.body.code.digest, core.coalitions.agent_requests
+    if intent_record.member == core.identity.member:
         if requests is None:
             return None
         request = await service.call(requests.find_by_statement_digest, digest)
         return request.statement if request is not None else None
     try:
         frame = decode_response(
-            await service.request_from_member(asked.member, encode_frame(StatementRequestFrame(intent)))
+            await service.request_from_member(
+                intent_record.member, encode_frame(StatementRequestFrame(intent))
+            )
         )
     except DecodeError:
         return None

@@ -34,20 +34,22 @@ def issue_challenge(core: CoalitionCore, request: ChallengeRequestFrame) -> Reco
     if request.certificate:
         from comity.node.core.tpm_wrapping import wrap_secret_for_tpm
 
-        named = compute_tpm_digest(request.certificate, request.key)
+        tpm_id = compute_tpm_digest(request.certificate, request.key)
         blob = wrap_secret_for_tpm(request.certificate, request.key, secret)
-        body = Challenge(salt=NO_SALT, nonce=sha256(secret), tpm=named, wrapped=blob)
+        body = Challenge(salt=NO_SALT, nonce=sha256(secret), tpm=tpm_id, wrapped=blob)
     return RecordsFrame(
-        records=(core.identity.author.create_record("challenge", body, core.clock.now()).to_bytes(),)
+        records=(
+            core.identity.signing_identity.create_record("challenge", body, core.clock.now()).to_bytes(),
+        )
     )
 
 
 def store_received_challenge(
-    core: CoalitionCore, member: str, answer: bytes
+    core: CoalitionCore, member: str, response: bytes
 ) -> VerifiedRecord[Challenge] | None:
     """Store the challenge in a member's answer. Returns None if there is none that could make evidence fresh."""
     try:
-        frame = decode_response(answer)
+        frame = decode_response(response)
         record = (
             decode_record(frame.records[0]) if isinstance(frame, RecordsFrame) and frame.records else None
         )
@@ -57,5 +59,5 @@ def store_received_challenge(
         return None
     if abs(core.clock.now() - record.header.at) > RENEW_S:
         return None
-    core.admit_records([record], tell=False)
-    return core.holdings.get(record.id, Challenge)
+    core.admit_records([record], notify=False)
+    return core.record_set.get(record.id, Challenge)

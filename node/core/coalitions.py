@@ -38,14 +38,14 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
-def build_disk_reverted_error(renewing: str) -> RequestRefusedError:
+def build_disk_reverted_error(renewal_command: str) -> RequestRefusedError:
     """The refusal of a node whose disk was set back. `renewing` is the command that ends it."""
     text = (
         "This node has stopped signing because its disk was reverted to an earlier state. Its store is"
         " missing records that it previously signed."
     )
     return RequestRefusedError(
-        "store_set_back", text, 409, f"The operator must run `{renewing}` and restart the node."
+        "store_set_back", text, 409, f"The operator must run `{renewal_command}` and restart the node."
     )
 
 
@@ -66,29 +66,29 @@ class BaseCore(ABC):
         has_left: Callable[[], bool],
     ) -> None:
         self.identity = identity.with_signing_check(self.require_can_sign)
-        self.was_set_back = False
+        self.was_disk_reverted = False
         """Whether a store of the home said so at the start. Its coalition may be opened later, or be out."""
-        self.renewing = "comity key renew"
+        self.key_renewal_command = "comity key renew"
         """The command that gives the node a new key, as the operator types it."""
         self.store = store
         self.clock = clock
         self.has_left = has_left
         """Reads whether the organization has left the coalition without waiting for an epoch."""
         self.outbox: list[Outgoing] = []
-        self.unsettled = VersionsToRecheck()
-        self.holdings = RecordSet(
+        self.versions_to_recheck = VersionsToRecheck()
+        self.record_set = RecordSet(
             engines,
             self._load_record,
             self._load_records_by_subject,
             self._load_slot_records,
             self._load_ticket_records,
         )
-        self.holdings.holder = identity.member
+        self.record_set.local_member = identity.member
         for number, record in enumerate(epochs):
             # The genesis is in force at once, because the node needs an epoch to begin with.
             commits = _iter_stored_commits(store, record.id) if number else ()
-            self.holdings.adopt_epoch(record, clock.now() if number else None, commits)
-        self.coalition = self.holdings.epoch.coalition
+            self.record_set.adopt_epoch(record, clock.now() if number else None, commits)
+        self.coalition = self.record_set.epoch.coalition
         self.coalitions: CoreRegistry[Self] = CoreRegistry(self)
         self.log = NodeLog(self.identity, store, clock)
 
@@ -105,39 +105,39 @@ class BaseCore(ABC):
 
     @property
     def name(self) -> str:
-        return self.holdings.epoch.body.coalition_name
+        return self.record_set.epoch.body.coalition_name
 
     @property
     def is_sole_member(self) -> bool:
         """Whether this organization is the only member of the coalition."""
-        return list(self.holdings.epoch.members) == [self.identity.member]
+        return list(self.record_set.epoch.members) == [self.identity.member]
 
     @property
     def is_disk_reverted(self) -> bool:
         """Whether a log of this node shows that its disk was set back. All of its coalitions share the disk."""
-        return self.was_set_back or any(core.log.is_disk_reverted for core in self.coalitions)
+        return self.was_disk_reverted or any(core.log.is_disk_reverted for core in self.coalitions)
 
     def require_can_sign(self) -> None:
-        """Check that the node may sign. Its keys do so before each signature, so tasks ask `is_set_back` first.
+        """Check that the node may sign. Its keys do so before each signature, so tasks ask `is_disk_reverted` first.
 
         Raises:
             Refused: `store_set_back`.
         """
         if self.is_disk_reverted:
-            raise build_disk_reverted_error(self.renewing)
+            raise build_disk_reverted_error(self.key_renewal_command)
 
     @property
     def policies(self) -> Sequence[CompiledPolicy]:
         """The policies in force; empty until they have arrived."""
-        governance = self.holdings.get_governance()
-        return governance.bundles if governance is not None else ()
+        governance = self.record_set.get_governance()
+        return governance.policies if governance is not None else ()
 
     def send_records(self, records: Iterable[SignedRecord], members: Iterable[str] | None = None) -> None:
         """Send records to other members at once: to some of them, or to all."""
-        named = members if members is not None else self.holdings.epoch.members
-        if others := tuple(sorted(set(named) - {self.identity.member})):
-            for portion in split_into_frames(record.to_bytes() for record in records):
-                self.outbox.append(OutgoingRecords(encode_frame(OfferFrame(records=portion)), others))
+        recipients = members if members is not None else self.record_set.epoch.members
+        if others := tuple(sorted(set(recipients) - {self.identity.member})):
+            for batch in split_into_frames(record.to_bytes() for record in records):
+                self.outbox.append(OutgoingRecords(encode_frame(OfferFrame(records=batch)), others))
 
     def _load_record(self, record_id: bytes) -> SignedRecord | None:
         records = self.store.get([record_id])
@@ -152,7 +152,7 @@ class BaseCore(ABC):
         )
 
     def _load_records_by_subject(self, subject: bytes) -> list[SignedRecord]:
-        return find_subject_records_per_member(self.store, subject, self.holdings.epoch.members)
+        return find_subject_records_per_member(self.store, subject, self.record_set.epoch.members)
 
 
 C = TypeVar("C", bound=BaseCore)
@@ -160,9 +160,9 @@ C = TypeVar("C", bound=BaseCore)
 
 def get_certificate_expiry(core: BaseCore) -> int | None:
     """When the certificate ends that the node uses in a coalition."""
-    authority = core.identity.author.authority
-    held = core.holdings.get(authority, NodeCertificate)
-    return held.body.not_after if held is not None else None
+    authority = core.identity.signing_identity.authority
+    certificate = core.record_set.get(authority, NodeCertificate)
+    return certificate.body.not_after if certificate is not None else None
 
 
 class CoreRegistry(Generic[C]):
@@ -170,12 +170,12 @@ class CoreRegistry(Generic[C]):
 
     def __init__(self, first: C) -> None:
         self._cores = [first]
-        self.out: Sequence[CoalitionCoverage] = ()
+        self.unavailable: Sequence[CoalitionCoverage] = ()
         """The coalitions of the home that the node could not open, or had to close. They have no core."""
         self.addresses: dict[bytes, dict[str, tuple[str, ...]]] = {}
         """By coalition and member: the addresses that the node knows."""
         self.agent_requests: AgentRequestStore | None = None
-        self.held_back: dict[tuple[str, str], set[str]] = {}
+        self.refused_recipients: dict[tuple[str, str], set[str]] = {}
         """By asset and partition: the recipients that were refused a copy or a key since the node started."""
 
     def add(self, core: C) -> None:
@@ -193,7 +193,7 @@ class CoreRegistry(Generic[C]):
 
     @property
     def has_multiple(self) -> bool:
-        return len(self._cores) > 1 or bool(self.out)
+        return len(self._cores) > 1 or bool(self.unavailable)
 
     def require_coalitions_available(self, assets: Iterable[str]) -> None:
         """Check that no coalition which is out has a say on any of some assets, given by their whole ids.
@@ -201,11 +201,11 @@ class CoreRegistry(Generic[C]):
         Raises:
             Refused: `governance_missing`.
         """
-        if not self.out:
+        if not self.unavailable:
             return
-        known = {domain for core in self._cores for domain in core.holdings.domains}
+        known = {domain for core in self._cores for domain in core.record_set.domains}
         for asset in sorted(set(assets)):
-            for coalition in self.out:
+            for coalition in self.unavailable:
                 if (
                     coalition.may_govern(asset)
                     or AssetName.from_id(asset).member in coalition.domains - known
@@ -227,55 +227,57 @@ class CoreRegistry(Generic[C]):
 
     def find_successor(self, core: C) -> C | None:
         """The coalition that was founded to take the place of another."""
-        founded = (
-            (other, other.holdings.chain[0].body.founded_from) for other in self.list_other_cores(core)
+        predecessors = (
+            (other, other.record_set.chain[0].body.founded_from) for other in self.list_other_cores(core)
         )
         return next(
-            (other for other, old in founded if old is not None and core.holdings.has_epoch(old)), None
+            (other for other, old in predecessors if old is not None and core.record_set.has_epoch(old)), None
         )
 
     def get_membership_status(self, core: C) -> MembershipStatus:
         if self.find_successor(core) is not None:
             return "succeeded"
         return (
-            "left" if core.has_left() or core.identity.member not in core.holdings.epoch.members else "member"
+            "left"
+            if core.has_left() or core.identity.member not in core.record_set.epoch.members
+            else "member"
         )
 
     def has_unconfirmed_dismissal(self, core: C) -> bool:
         """Whether another member has drafted the epoch without this organization, and nobody here has confirmed it."""
-        member, epochs = core.identity.member, list(core.holdings.epochs.values())
+        member, epochs = core.identity.member, list(core.record_set.epochs.values())
         if self.get_membership_status(core) != "left" or core.has_left():
             return False
-        without = [later for before, later in pairwise(epochs) if member in before.members]
-        return bool(without) and without[-1].verified.member != member
+        following_epochs = [later for before, later in pairwise(epochs) if member in before.members]
+        return bool(following_epochs) and following_epochs[-1].verified.member != member
 
     def collect_writer_domains(self) -> set[str]:
         """The domains in which members of any of the coalitions write assets, or wrote them."""
-        known = {domain for core in self._cores for domain in core.holdings.domains}
-        return known.union(*(coalition.domains for coalition in self.out))
+        known = {domain for core in self._cores for domain in core.record_set.domains}
+        return known.union(*(coalition.domains for coalition in self.unavailable))
 
     def summarize_membership(self, core: C) -> CoalitionMembership:
         return CoalitionMembership(core.name, core.coalition.hex(), self.get_membership_status(core))
 
-    def find_core_with_record(self, record: bytes, otherwise: C) -> C:
+    def find_core_with_record(self, record: bytes, default: C) -> C:
         """The core that holds a record."""
-        if not self.has_multiple or otherwise.store.find_existing_ids([record]):
-            return otherwise
+        if not self.has_multiple or default.store.find_existing_ids([record]):
+            return default
         return next(
-            (core for core in self.list_other_cores(otherwise) if core.store.find_existing_ids([record])),
-            otherwise,
+            (core for core in self.list_other_cores(default) if core.store.find_existing_ids([record])),
+            default,
         )
 
     def find_versions_in_slot(
         self, slot: VersionSlot
     ) -> list[tuple[C, VerifiedRecord[MaterializationRecord]]]:
         """The records of one version, each with the core that holds it."""
-        held = (
-            (core, core.holdings.get(i, MaterializationRecord))
+        candidates = (
+            (core, core.record_set.get(i, MaterializationRecord))
             for core in self._cores
-            for i in sorted(core.holdings.get_committed_version_ids(slot))
+            for i in sorted(core.record_set.get_committed_version_ids(slot))
         )
-        return [(core, version) for core, version in held if version is not None]
+        return [(core, version) for core, version in candidates if version is not None]
 
     def find_counterpart_records(
         self, core: C, version: VerifiedRecord[MaterializationRecord]
@@ -288,8 +290,8 @@ class CoreRegistry(Generic[C]):
         )
         versions = self.find_versions_in_slot(slot) if slot is not None else []
         return [
-            (other, twin)
-            for other, twin in versions
+            (other, counterpart)
+            for other, counterpart in versions
             if other is not core and self.get_membership_status(other) == "member"
         ]
 

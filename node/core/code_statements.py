@@ -17,7 +17,7 @@ from comity.attestation.evaluation.reviews import is_unexpired_code_statement
 from comity.node.core.coalitions import BaseCore
 from comity.protocol.bodies.execution import Intent, Observation
 from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW, get_asset_pattern
-from comity.protocol.limits import RELIED_MAX
+from comity.protocol.limits import DEPENDENCY_RECORDS_MAX
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, filter_by_body_type
@@ -27,7 +27,7 @@ STATEMENTS_READ_MAX: Final = 20_000
 
 
 def index_code_statement(core: BaseCore, record: AnyRecord) -> None:
-    """Let `statements_for` find a record if it is a statement about code."""
+    """Let `list_code_statements` find a record if it is a statement about code."""
     if isinstance(record.body, Observation) and is_unexpired_code_statement(record, 0):
         for assets in ("", get_asset_pattern(record.body)):
             core.store.index_under_subject(_build_statement_index_key(assets), record.id)
@@ -43,27 +43,27 @@ def has_code_statements(core: BaseCore) -> bool:
 
 
 def list_code_statements(
-    core: BaseCore, assets: str, most: int, member: str | None = None
+    core: BaseCore, assets: str, limit: int, member: str | None = None
 ) -> list[VerifiedRecord[Observation]]:
     """The newest statements with exactly this pattern of assets, or with any if it is empty."""
     statements = core.store.find_by_subject(
         _build_statement_index_key(assets), member=member, limit=STATEMENTS_READ_MAX
     )
     statements.sort(key=lambda statement: (statement.header.at, statement.id), reverse=True)
-    return core.holdings.get_all((record.id for record in statements[:most]), Observation)
+    return core.record_set.get_all((record.id for record in statements[:limit]), Observation)
 
 
 def send_code_statements(core: BaseCore, records: Iterable[AnyRecord], members: Iterable[str]) -> None:
     """Offer those of some records that are statements in force. A member may not have their withdrawal yet."""
-    holdings, now = core.holdings, core.clock.now()
+    record_set, now = core.record_set, core.clock.now()
     usable = {
         record.id: record.record
         for record in records
         if is_unexpired_code_statement(record, now)
-        and not holdings.list_adverse_records({record.id})
-        and not any(map(holdings.sets_aside, (record.id, record.authority or b"")))
+        and not record_set.list_adverse_records({record.id})
+        and not any(map(record_set.is_set_aside, (record.id, record.authority or b"")))
     }
-    core.send_records(list(usable.values())[:RELIED_MAX], members)
+    core.send_records(list(usable.values())[:DEPENDENCY_RECORDS_MAX], members)
 
 
 def send_missing_code_statements(
@@ -71,20 +71,22 @@ def send_missing_code_statements(
 ) -> None:
     """If an own vote needs a review, offer the requester the statements about its code that its ask did not bring."""
     if CODE_REVIEW.encode() in (vote.body_bytes or b""):
-        brought = {record.id for record in attached}
-        for intent in core.holdings.get_all(vote.header.subject, Intent):
+        attached_ids = {record.id for record in attached}
+        for intent in core.record_set.get_all(vote.header.subject, Intent):
             sources = {group.source for group in intent.body.classes if group.source is not None}
-            held = (record for source in sorted(sources) for record in core.holdings.list_by_subject(source))
+            statements = (
+                record for source in sorted(sources) for record in core.record_set.list_by_subject(source)
+            )
             send_code_statements(
-                core, (record for record in held if record.id not in brought), (intent.member,)
+                core, (record for record in statements if record.id not in attached_ids), (intent.member,)
             )
 
 
 def find_statements_for_source(core: BaseCore, source: bytes) -> list[VerifiedRecord[Observation]]:
     """The statements about a source, also those that have ended, the newest first."""
-    held = [
+    statements = [
         record
-        for record in filter_by_body_type(Observation, core.holdings.list_by_subject(source))
+        for record in filter_by_body_type(Observation, core.record_set.list_by_subject(source))
         if is_unexpired_code_statement(record, 0)
     ]
-    return sorted(held, key=lambda statement: (statement.header.at, statement.id), reverse=True)
+    return sorted(statements, key=lambda statement: (statement.header.at, statement.id), reverse=True)

@@ -13,12 +13,16 @@ from comity.protocol.serialization.envelope import SignedRecord
 
 
 def write_control_record(
-    store: Store, author: SigningIdentity, now: int, claim: ControlClaim, parameters: Mapping[str, Parameter]
+    store: Store,
+    identity: SigningIdentity,
+    now: int,
+    claim: ControlClaim,
+    parameters: Mapping[str, Parameter],
 ) -> SignedRecord:
     """Sign a change of control, and append it to the log. It is on disk when this returns."""
     body = Observation(salt=NO_SALT, claim=claim, parameters=dict(parameters))
     # The number tells equal statements of one second apart.
-    record = author.create_record(
+    record = identity.create_record(
         "observation",
         body,
         now,
@@ -42,5 +46,5 @@ def iter_control_records(store: Store, claim: ControlClaim) -> Iterator[tuple[in
         for record in page:
             header, body = record.read_header(), record.read_body(Observation)
             if header and header.key in store.node_keys and body and body.claim == claim:
-                yield record.place, header.at, body
-        after = page[-1].place
+                yield record.row_number, header.at, body
+        after = page[-1].row_number

@@ -24,7 +24,7 @@ from comity.attestation.state_machines.node_certificates import (
     is_signed_by_current_key,
     list_valid_certificates,
 )
-from comity.attestation.state_machines.record_set import EPOCHS_COMING_MAX, AdmissionResult, RecordSet
+from comity.attestation.state_machines.record_set import FUTURE_EPOCHS_MAX, AdmissionResult, RecordSet
 from comity.attestation.state_machines.requester import (
     Effect,
     Event,
@@ -40,7 +40,7 @@ from comity.attestation.state_machines.requester import (
     VoterAbstained,
     WakeAt,
 )
-from comity.attestation.state_machines.tracked_intent import UNDECIDED, WAITING
+from comity.attestation.state_machines.tracked_intent import UNDECIDED_STATUSES, WAITING_STATUSES
 from comity.attestation.state_machines.voter import Effect as VoterEffect
 from comity.attestation.state_machines.voter import (
     SendDecline,
@@ -77,7 +77,7 @@ from comity.node.core.outgoing import (
     build_announcement,
 )
 from comity.node.core.partner_listings import PartnerShares
-from comity.node.core.past_intents import UNDER_WAY_MAX, load_finished_intent, load_undecided_intents
+from comity.node.core.past_intents import UNDECIDED_INTENTS_MAX, load_finished_intent, load_undecided_intents
 from comity.node.core.pending_approvals import PendingApprovals
 from comity.node.core.restored_credentials import RestoreState
 from comity.node.core.verified_feed import VerifiedFeed, pause_gc
@@ -107,7 +107,7 @@ from comity.protocol.exchange.frames import (
     VoucherRequestFrame,
     decode_response,
 )
-from comity.protocol.limits import RELIED_MAX
+from comity.protocol.limits import DEPENDENCY_RECORDS_MAX
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from comity.protocol.serialization.kinds import list_kinds_with_trait
@@ -117,9 +117,9 @@ log = structlog.get_logger("comity.node")
 
 LARGE_INTENT_BYTES: Final = 16_384
 """The body of an intent with some 500 inputs."""
-_FOLLOWED: Final = list_kinds_with_trait("followed")
+_GOVERNANCE_CHANGE_KINDS: Final = list_kinds_with_trait("followed")
 
-UNUSED_S: Final = 60.0
+EVICT_AFTER_S: Final = 60.0
 """Records of decisions leave the memory if they were not used for so long. They are loaded again when needed."""
 REFUSALS_MAX: Final = 256
 """Refusals of the bridge that are kept for `comity why`, the newest."""
@@ -130,7 +130,7 @@ class RecentChallenges:
 
     def __init__(self) -> None:
         self.ids: tuple[bytes, ...] = ()
-        self.asked_at = 0
+        self.requested_at = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,7 +187,7 @@ class CoalitionCore(BaseCore):
         self.partner_shares = PartnerShares()
         self.traced_sources: dict[bytes, frozenset[tuple[str, str]]] = {}
         """The cache of `derived_state/recipient_lists.py`: the partners' assets in each version's lineage."""
-        self.reported: set[bytes] = set()
+        self.reported_subjects: set[bytes] = set()
         """If there are shares: the subjects of new approvals and reports. The node looks at their shared files next."""
         self.home: Path | None = None
         """The node directory, which has the workers' tokens and the things that the operator lets end."""
@@ -196,23 +196,23 @@ class CoalitionCore(BaseCore):
         self.node_versions: dict[str, str] = {}
         """The versions of Comity that other members' nodes say they run; empty for a release that does not say it."""
         self.challenges = RecentChallenges()
-        self.carried = VoucherState()
-        self.waited: frozenset[bytes] = frozenset()
-        self._asked_of_people: PendingApprovals | None = None
-        self._untold = False
+        self.voucher_state = VoucherState()
+        self.waiting_at_startup: frozenset[bytes] = frozenset()
+        self._pending_approvals: PendingApprovals | None = None
+        self._has_unannounced_records = False
         self._has_new_certificate = False
-        self._standings: Counter[str] | None = None
-        self._lets_go_at = 0.0
+        self._status_counts: Counter[str] | None = None
+        self._next_eviction_at = 0.0
         self._schedule_next_epoch_start()
-        author = self.identity.author
-        self._verified = VerifiedFeed(store, self.coalition, author)
+        signing_identity = self.identity.signing_identity
+        self._verified_feed = VerifiedFeed(store, self.coalition, signing_identity)
         self._load_governance_records()
         load_stored_vouchers(self)
-        self.choosing = EpochChooser(self)
-        self.restored = RestoreState(self)
-        self.voter = Voter(author, self.holdings, clock.started, catches_up=catches_up)
-        load = partial(load_finished_intent, store, self.holdings, author)
-        self.requester = Requester(author, self.holdings, clock.started, load)
+        self.epoch_chooser = EpochChooser(self)
+        self.restore_state = RestoreState(self)
+        self.voter = Voter(signing_identity, self.record_set, clock.started, catches_up=catches_up)
+        load = partial(load_finished_intent, store, self.record_set, signing_identity)
+        self.requester = Requester(signing_identity, self.record_set, clock.started, load)
 
     def read_audit_mode(self) -> AuditModePatterns:
         """Return the assets that are currently in audit mode."""
@@ -226,45 +226,48 @@ class CoalitionCore(BaseCore):
     def _load_governance_records(self) -> None:
         """Verify the stored governance records that are new, and take note of those that were verified before."""
         with pause_gc():
-            self.holdings.register_stored_headers(self._verified.load_verified_headers())
-            for page in self._verified.iter_unverified_pages():
-                wanted = (record for record in page if record.header.kind != "epoch")
-                self._track_new_records(self.holdings.admit(wanted, examined=True).admitted)
+            self.record_set.register_stored_headers(self._verified_feed.load_verified_headers())
+            for page in self._verified_feed.iter_unverified_pages():
+                non_epochs = (record for record in page if record.header.kind != "epoch")
+                self._track_new_records(self.record_set.admit(non_epochs, already_validated=True).admitted)
 
     def _is_already_verified(self, record: SignedRecord) -> bool:
-        held = self.holdings.peek(record.id)
+        verified_record = self.record_set.peek(record.id)
         # Two copies of a record can have different signatures.
         return record.header.kind == "epoch" or (
-            held is not None and held.record.signatures == record.signatures
+            verified_record is not None and verified_record.record.signatures == record.signatures
         )
 
     def run_maintenance(self) -> None:
         """Do the maintenance of the store. It takes time, so call it between requests."""
-        if not any(core.unsettled for core in self.coalitions) and not self.holdings.acknowledged.has_pending:
-            self._verified.advance_watermark(len(self.holdings.state), self._is_already_verified)
-        if self.clock.monotonic() >= self._lets_go_at:
-            self._lets_go_at = self.clock.monotonic() + UNUSED_S
-            self.holdings.evict_unused()
-        if self.restored.poll_confirmation():
+        if (
+            not any(core.versions_to_recheck for core in self.coalitions)
+            and not self.record_set.acknowledgments.has_pending
+        ):
+            self._verified_feed.advance_watermark(len(self.record_set.state), self._is_already_verified)
+        if self.clock.monotonic() >= self._next_eviction_at:
+            self._next_eviction_at = self.clock.monotonic() + EVICT_AFTER_S
+            self.record_set.evict_unused()
+        if self.restore_state.poll_confirmation():
             # An approval that is held may count now.
             self.on_members_connected((self.identity.member,))
-        self.restored.save_inferred_statuses()
+        self.restore_state.save_inferred_statuses()
         self.store.checkpoint_wal()
 
     @property
     def pending_approvals(self) -> PendingApprovals:
         """Partners' intents that may wait for an approval by this organization's people. Read on first use."""
-        if self._asked_of_people is None:
-            self._asked_of_people = PendingApprovals(self)
-        return self._asked_of_people
+        if self._pending_approvals is None:
+            self._pending_approvals = PendingApprovals(self)
+        return self._pending_approvals
 
     def _track_new_records(self, records: Iterable[AnyRecord]) -> None:
         has_shares = any(core.shares for core in self.coalitions)
         for record in records:
-            self.unsettled.queue_affected_versions(record, self.holdings.peek)
-            self.carried.count_record(record)
+            self.versions_to_recheck.queue_affected_versions(record, self.record_set.peek)
+            self.voucher_state.count_record(record)
             if has_shares and record.header.kind in ("observation", "verification"):
-                self.reported.update(record.header.subject)
+                self.reported_subjects.update(record.header.subject)
             if record.header.kind == "vote":
                 self._update_pending_approvals(record.record)
             self._has_new_certificate |= record.header.kind == "node_certificate"
@@ -272,37 +275,37 @@ class CoalitionCore(BaseCore):
     def switch_to_latest_certificate(self) -> None:
         """Sign under the newest certificate in force for this node's key. So a renewal needs no restart."""
         self._has_new_certificate = False
-        identity, holdings = self.identity, self.holdings
-        in_force = (
+        identity, record_set = self.identity, self.record_set
+        valid = (
             r
-            for r in list_valid_certificates(holdings, self.clock.now())
-            if is_signed_by_current_key(r, holdings)
+            for r in list_valid_certificates(record_set, self.clock.now())
+            if is_signed_by_current_key(r, record_set)
         )
         own = (
             r
-            for r in in_force
-            if (r.body.node, r.body.key) == (identity.node, identity.author.signer.public_key)
+            for r in valid
+            if (r.body.node, r.body.key) == (identity.node, identity.signing_identity.signer.public_key)
         )
         newest = max(own, key=lambda record: record.header.number, default=None)
-        if newest is None or newest.id == identity.author.authority:
+        if newest is None or newest.id == identity.signing_identity.authority:
             return
-        used = holdings.get(identity.author.authority, NodeCertificate)
-        has_begun = used is not None and used.body.not_before <= self.clock.now()
-        if used is not None and has_begun and used.header.number > newest.header.number:
+        current = record_set.get(identity.signing_identity.authority, NodeCertificate)
+        has_begun = current is not None and current.body.not_before <= self.clock.now()
+        if current is not None and has_begun and current.header.number > newest.header.number:
             # A later certificate replaces an earlier one, even if it ends sooner.
             return
         self.identity = identity.with_certificate(newest.id)
-        for machine in (self.voter, self.requester, self.choosing, self.log):
-            machine.update_certificate(self.identity.author)
+        for machine in (self.voter, self.requester, self.epoch_chooser, self.log):
+            machine.update_certificate(self.identity.signing_identity)
 
     def _update_pending_approvals(self, vote: SignedRecord) -> None:
-        if self._asked_of_people is not None:
-            self._asked_of_people.track_vote(vote)
+        if self._pending_approvals is not None:
+            self._pending_approvals.track_vote(vote)
 
     @property
     def has_work(self) -> bool:
         """Whether a call of another core of this node has left something for `drain`."""
-        return bool(self.outbox or self.unsettled)
+        return bool(self.outbox or self.versions_to_recheck)
 
     def drain_outbox(self) -> list[Outgoing]:
         """Publish what the node owes, unless it signs nothing. Then empty the outbox, and return its messages."""
@@ -323,29 +326,37 @@ class CoalitionCore(BaseCore):
           are admitted a few at a time, one acknowledgement after the last of them names all;
         - records about versions that were found wrong, a few at a time.
         """
-        author, now = self.identity.author, self.clock.now()
-        owed = (
-            *_sign_contradiction_proofs(self.holdings, author, now),
-            *(() if self._untold else acknowledge_revocations(self.holdings, author, now)),
+        signing_identity, now = self.identity.signing_identity, self.clock.now()
+        pending = (
+            *_sign_contradiction_proofs(self.record_set, signing_identity, now),
+            *(
+                ()
+                if self._has_unannounced_records
+                else acknowledge_revocations(self.record_set, signing_identity, now)
+            ),
             *build_invalidation_records(self, partial(self.callbacks.can_roll_back_to, self)),
         )
-        if owed:
-            self.publish(owed)
-        self.choosing.advance_ballots(self.voter, self.accept_epoch)
-        if self.unsettled and self.holdings.get_governance() is not None:
+        if pending:
+            self.publish(pending)
+        self.epoch_chooser.advance_ballots(self.voter, self.accept_epoch)
+        if self.versions_to_recheck and self.record_set.get_governance() is not None:
             self.outbox.append(ScheduledWakeup(self.clock.get_precise_time()))
 
     # Peers
 
-    def vote_on_own_request(self, asked: OutgoingVoteRequest) -> None:
+    def vote_on_own_request(self, outgoing: OutgoingVoteRequest) -> None:
         """Judge an ask of this node. Its organization votes like any other member, but without the network."""
         with self.store.open_batch():
-            answer = self.evaluate_vote_request(VoteRequestArrived(asked.ask, asked.attached))
-            if isinstance(answer, SignedRecord):
-                self.dispatch_requester_event(VoteArrived(asked.ask.id, answer))
-            elif isinstance(answer, DeclineFrame):
+            response = self.evaluate_vote_request(
+                VoteRequestArrived(outgoing.vote_request, outgoing.attached)
+            )
+            if isinstance(response, SignedRecord):
+                self.dispatch_requester_event(VoteArrived(outgoing.vote_request.id, response))
+            elif isinstance(response, DeclineFrame):
                 self.dispatch_requester_event(
-                    VoterAbstained(self.identity.member, asked.ask.id, answer.code, answer.missing)
+                    VoterAbstained(
+                        self.identity.member, outgoing.vote_request.id, response.code, response.missing
+                    )
                 )
 
     def evaluate_vote_request(self, event: VoteRequestArrived) -> SignedRecord | DeclineFrame | ProblemFrame:
@@ -360,43 +371,45 @@ class CoalitionCore(BaseCore):
     def _apply_voter_effects(
         self, effects: tuple[VoterEffect, ...]
     ) -> SignedRecord | DeclineFrame | ProblemFrame:
-        answer: SignedRecord | DeclineFrame | ProblemFrame = ProblemFrame(code="no_answer")
+        response: SignedRecord | DeclineFrame | ProblemFrame = ProblemFrame(code="no_answer")
         for effect in effects:
             match effect:
                 case StoreRecords(records):
                     self.store.put(records)
-                    held = self._get_verified_records(records)
-                    self._track_new_records(held)
-                    self._index_records(held)
+                    verified_records = self._get_verified_records(records)
+                    self._track_new_records(verified_records)
+                    self._index_records(verified_records)
                 case StoreVote(intent, t, vote):
-                    kept = self.store.put_vote_once(intent, t, vote)
-                    if kept.id != vote.id:
+                    stored = self.store.put_vote_once(intent, t, vote)
+                    if stored.id != vote.id:
                         # An earlier process has voted on this t. The voter's margin should rule that out, but the
                         # store decides.
                         return DeclineFrame(code="voted_before")
                     self._update_pending_approvals(vote)
                 case SendVote(_, vote):
-                    answer = vote
+                    response = vote
                 case SendDecline():
-                    answer = DeclineFrame(
+                    response = DeclineFrame(
                         code=effect.code, detail=effect.detail[:200], missing=effect.missing
                     )
-        return answer
+        return response
 
-    def receive_vote_response(self, member: str, ask: bytes, payload: bytes) -> None:
+    def receive_vote_response(self, member: str, vote_request: bytes, payload: bytes) -> None:
         """Pass a peer's vote to the requester. Any other answer counts as an abstention."""
         try:
-            answer = decode_response(payload)
-            vote = decode_record(answer.vote) if isinstance(answer, VoteFrame) else None
+            response = decode_response(payload)
+            vote = decode_record(response.vote) if isinstance(response, VoteFrame) else None
         except DecodeError:
-            self.dispatch_requester_event(VoterAbstained(member, ask, "answer_unreadable"))
+            self.dispatch_requester_event(VoterAbstained(member, vote_request, "answer_unreadable"))
             return
         if vote is not None and vote.header.kind == "vote":
-            self.dispatch_requester_event(VoteArrived(ask, vote))
-        elif isinstance(answer, DeclineFrame):
-            self.dispatch_requester_event(VoterAbstained(member, ask, answer.code, answer.missing))
+            self.dispatch_requester_event(VoteArrived(vote_request, vote))
+        elif isinstance(response, DeclineFrame):
+            self.dispatch_requester_event(
+                VoterAbstained(member, vote_request, response.code, response.missing)
+            )
         else:
-            self.dispatch_requester_event(VoterAbstained(member, ask, "answer_unreadable"))
+            self.dispatch_requester_event(VoterAbstained(member, vote_request, "answer_unreadable"))
 
     def decode_page_and_accept_epochs(self, payload: bytes) -> PageFrame:
         """Read one page of a peer's governance records and take its epochs.
@@ -414,25 +427,25 @@ class CoalitionCore(BaseCore):
         epochs = [record for record in records if record.header.kind == "epoch"]
         for record in epochs:
             self.receive_epoch_or_draft(record, commits)
-        coming = len(self.holdings.chain) - len(self.holdings.epochs)
-        newest = self.holdings.newest_epoch.number
-        if coming >= EPOCHS_COMING_MAX and any(record.header.number > newest for record in epochs):
+        pending_count = len(self.record_set.chain) - len(self.record_set.epochs)
+        newest = self.record_set.newest_epoch.number
+        if pending_count >= FUTURE_EPOCHS_MAX and any(record.header.number > newest for record in epochs):
             # The page comes again, and its epochs are taken when the clock is right.
             raise DecodeError(
-                f"cannot accept a newer epoch, because according to this machine's clock, {coming} earlier"
+                f"cannot accept a newer epoch, because according to this machine's clock, {pending_count} earlier"
                 " epochs have not started yet"
             )
         return page
 
     def get_rule_explanations(self) -> dict[str, str]:
         """The sentences for people that the policies in force give their rules, by the id of the rule."""
-        governance = self.holdings.get_governance()
+        governance = self.record_set.get_governance()
         return governance.rule_explanations if governance is not None else {}
 
     def notify_requester_of_new_records(self) -> None:
         """Let the requester look at deferred intents again, if records were admitted since the last time."""
-        if self._untold:
-            self._untold = False
+        if self._has_unannounced_records:
+            self._has_unannounced_records = False
             self.dispatch_requester_event(UpdatesArrived())
 
     # Records
@@ -442,7 +455,7 @@ class CoalitionCore(BaseCore):
         try:
             self.accept_epoch(record, commits)
         except (VerificationError, DecodeError):
-            self.choosing.receive_peer_draft(record)
+            self.epoch_chooser.receive_peer_draft(record)
 
     def accept_epoch(self, record: SignedRecord, commits: Iterable[SignedRecord] = ()) -> bool:
         """Store the next epoch. When it begins, deferred intents are looked at again. Returns whether it was new.
@@ -453,14 +466,14 @@ class CoalitionCore(BaseCore):
         Raises:
             VerificationError, DecodeError: the record is not the next epoch.
         """
-        if self.holdings.has_epoch(record.id):
+        if self.record_set.has_epoch(record.id):
             return False
-        state = self.holdings.adopt_epoch(record, self.clock.now(), commits)
+        state = self.record_set.adopt_epoch(record, self.clock.now(), commits)
         self.store.put([*state.commits, record], durable=True)
-        if record.id in self.holdings.epochs:
+        if record.id in self.record_set.epochs:
             self._handle_epoch_start()
         else:
-            log.info("epoch_waits", epoch=record.header.number, begins=self.holdings.next_activation_time)
+            log.info("epoch_waits", epoch=record.header.number, begins=self.record_set.next_activation_time)
             self._schedule_next_epoch_start()
         return True
 
@@ -469,15 +482,15 @@ class CoalitionCore(BaseCore):
         self.dispatch_requester_event(UpdatesArrived())
 
     def _schedule_next_epoch_start(self) -> None:
-        begins = self.holdings.next_activation_time
+        begins = self.record_set.next_activation_time
         if begins is not None:
             self.outbox.append(ScheduledWakeup(float(begins)))
 
     def _activate_due_epochs(self) -> None:
         """Put the epochs in force whose time has come."""
-        if self.holdings.next_activation_time is None:
+        if self.record_set.next_activation_time is None:
             return
-        if self.holdings.activate_due_epochs(self.clock.now()):
+        if self.record_set.activate_due_epochs(self.clock.now()):
             self._handle_epoch_start()
         self._schedule_next_epoch_start()
 
@@ -487,49 +500,53 @@ class CoalitionCore(BaseCore):
         *,
         own: bool = False,
         source: str = "",
-        tell: bool = True,
+        notify: bool = True,
         durable: bool = False,
     ) -> AdmissionResult:
         """Verify and store records, raise heads, and let the requester look at deferred intents again.
 
         Args:
             durable: whether the records are on disk when this returns. Adverse records always are.
-            tell: whether the requester looks at deferred intents at once. Otherwise it does so in `tell_news`.
+            tell: whether the requester looks at deferred intents at once. Otherwise it does so in `notify_requester_of_new_records`.
         """
         offered = list(records)
         for draft in (record for record in offered if record.header.kind == "epoch"):
             self.receive_epoch_or_draft(draft)
         offered = [record for record in offered if record.header.kind != "epoch"]
         admission = self._admit_to_record_set(offered, source)
-        kept = [record.record for record in admission.admitted]
+        new_records = [record.record for record in admission.admitted]
         # An actuation that was held already may have come with an ask, and may be a head that was not raised yet.
-        held = (self.holdings.peek(record.id) for record in offered if record.header.kind == "actuation")
-        arrived = {record.id: record for record in (*admission.admitted, *held) if record is not None}
+        known = (self.record_set.peek(record.id) for record in offered if record.header.kind == "actuation")
+        arrived = {record.id: record for record in (*admission.admitted, *known) if record is not None}
         heads: list[Head] = []
         if arrived:
             durable = durable or any(record.is_adverse() for record in admission.admitted)
-            heads = list(iter_new_heads(self.holdings, self.coalition, arrived.values()))
+            heads = list(iter_new_heads(self.record_set, self.coalition, arrived.values()))
             with self.store.open_batch(durable=durable):
-                self.store.put(kept, own=own)
+                self.store.put(new_records, own=own)
                 for head in heads:
                     self.store.advance_head(head)
                 self._index_records(arrived.values())
         self._track_new_records(admission.admitted)
-        if kept:
-            if any(record.header.kind in _FOLLOWED for record in admission.admitted):
+        if new_records:
+            if any(record.header.kind in _GOVERNANCE_CHANGE_KINDS for record in admission.admitted):
                 self.outbox.append(GovernanceChanged())
             if own:
-                self.outbox.append(build_announcement(kept, filter(is_production_head, heads)))
-            self._untold = True
-        if tell:
+                self.outbox.append(build_announcement(new_records, filter(is_production_head, heads)))
+            self._has_unannounced_records = True
+        if notify:
             self.notify_requester_of_new_records()
         return admission
 
     def _admit_to_record_set(self, offered: list[SignedRecord], source: str) -> AdmissionResult:
-        return admit_records_safely(self.holdings, offered, source)
+        return admit_records_safely(self.record_set, offered, source)
 
     def _get_verified_records(self, records: Iterable[SignedRecord]) -> list[AnyRecord]:
-        return [held for record in records if (held := self.holdings.peek(record.id)) is not None]
+        return [
+            verified_record
+            for record in records
+            if (verified_record := self.record_set.peek(record.id)) is not None
+        ]
 
     def _index_records(self, records: Iterable[AnyRecord]) -> None:
         """File actuations under their slot and their crossed inputs, and intents under their launch ticket.
@@ -546,7 +563,7 @@ class CoalitionCore(BaseCore):
                     self.store.add_input(compute_crossing_key(self.coalition, crossed), record.id)
                 if (before := find_retained_rows_source(self, record)) is not None:
                     self.store.add_input(before, record.id)
-            ticket = self.holdings.launches.add(record)
+            ticket = self.record_set.launches.add(record)
             if ticket is not None:
                 self.store.index_under_subject(compute_launch_subject(self.coalition, *ticket), record.id)
 
@@ -570,14 +587,14 @@ class CoalitionCore(BaseCore):
 
     # Intents
 
-    def submit_intent(self, intent: SignedRecord, offered: tuple[SignedRecord, ...], **how: Any) -> None:
+    def submit_intent(self, intent: SignedRecord, offered: tuple[SignedRecord, ...], **options: Any) -> None:
         """Ask for an intent of this node, from now on. `how` are fields of `IntentFiled`."""
         if len(intent.body_bytes or b"") > LARGE_INTENT_BYTES:
             # Reading thousands of inputs from the store takes seconds. Members vote on an ask for half a minute, so the
             # inputs are read before the ask gets its time.
-            collect_lineage(decode_body(intent, Intent).collect_input_ids(), self.holdings.get)
-        self.dispatch_requester_event(IntentFiled(intent, offered, **how))
-        if how.get("collects"):
+            collect_lineage(decode_body(intent, Intent).collect_input_ids(), self.record_set.get)
+        self.dispatch_requester_event(IntentFiled(intent, offered, **options))
+        if options.get("collects"):
             self.outbox.append(VouchersNeeded())
 
     def _store_requester_records(self, records: Iterable[SignedRecord]) -> bool:
@@ -590,13 +607,15 @@ class CoalitionCore(BaseCore):
         own: list[SignedRecord] = []
         others: list[SignedRecord] = []
         for record in records:
-            mine = record.header.key == self.identity.author.signer.key_id
-            ask = self.holdings.peek(record.id) if record.header.kind == "ask" else None
-            if mine and has_body_type(ask, VoteRequest):
-                kept = self.store.put_vote_request_once(ask.body.intent, ask.body.t, record)
-                usable = usable and kept.id == record.id
+            is_own = record.header.key == self.identity.signing_identity.signer.key_id
+            vote_request = self.record_set.peek(record.id) if record.header.kind == "ask" else None
+            if is_own and has_body_type(vote_request, VoteRequest):
+                stored = self.store.put_vote_request_once(
+                    vote_request.body.intent, vote_request.body.t, record
+                )
+                usable = usable and stored.id == record.id
             else:
-                (own if mine else others).append(record)
+                (own if is_own else others).append(record)
         if others:
             self.store.put(others)
         if own:
@@ -610,22 +629,22 @@ class CoalitionCore(BaseCore):
         decision = (tracked.permit or tracked.refusal) if tracked is not None else None
         if decision is None:
             return
-        others = set(self.holdings.epoch.members)
+        others = set(self.record_set.epoch.members)
         if decision.header.kind == "permit":
             others &= {
-                note.header.member
-                for note in find_subject_records_per_member(self.store, intent, others, "observation")
+                observation.header.member
+                for observation in find_subject_records_per_member(self.store, intent, others, "observation")
             }
         self.send_records([decision.record], others)
 
-    def _store_intent_status(self, intent: bytes, standing: str) -> None:
+    def _store_intent_status(self, intent: bytes, status: str) -> None:
         """Store the standing of an intent, so that it is known when the intent is no longer in memory."""
         row, tracked = self.store.get_intent(intent), self.requester.peek(intent)
-        if row is None or row.status == standing:
+        if row is None or row.status == status:
             return
-        if self._standings is not None:
-            self._standings.update({row.status: -1, standing: 1})
-        row = replace(row, status=standing, updated=self.clock.now())
+        if self._status_counts is not None:
+            self._status_counts.update({row.status: -1, status: 1})
+        row = replace(row, status=status, updated=self.clock.now())
         if tracked is not None and tracked.declined and not tracked.is_active():
             row = replace(
                 row, state=replace(decode_intent_state(row.state), declined=tracked.declined).encode()
@@ -634,10 +653,16 @@ class CoalitionCore(BaseCore):
 
     def count_intents_by_status(self) -> dict[str, int]:
         """The number of this node's intents by standing. The store counts the finished ones once, on the first call."""
-        if self._standings is None:
-            self._standings = Counter(self.store.count_intents_by_status())
-        over = {name: count for name, count in self._standings.items() if name not in UNDECIDED and count > 0}
-        counts = Counter(tracked.standing for tracked in self.requester.list_active_intents()) + Counter(over)
+        if self._status_counts is None:
+            self._status_counts = Counter(self.store.count_intents_by_status())
+        finished = {
+            name: count
+            for name, count in self._status_counts.items()
+            if name not in UNDECIDED_STATUSES and count > 0
+        }
+        counts = Counter(tracked.status for tracked in self.requester.list_active_intents()) + Counter(
+            finished
+        )
         return dict(sorted(counts.items()))
 
     def resume_intents(self) -> int:
@@ -645,14 +670,14 @@ class CoalitionCore(BaseCore):
 
         `waited` contains the intents that waited for something at that time, whatever happens to them later.
         """
-        waited = self.store.list_intents(status=WAITING, limit=UNDER_WAY_MAX)
-        self.waited = frozenset(row.intent for row in waited)
+        waiting_rows = self.store.list_intents(status=WAITING_STATUSES, limit=UNDECIDED_INTENTS_MAX)
+        self.waiting_at_startup = frozenset(row.intent for row in waiting_rows)
         count = 0
-        for past in load_undecided_intents(self.store, self.holdings, self.identity.author):
-            offered, asked = tuple(record.record for record in past.offered), past.vote_requests
-            last = max(asked, default=0)
+        for past in load_undecided_intents(self.store, self.record_set, self.identity.signing_identity):
+            offered, vote_requests = tuple(record.record for record in past.offered), past.vote_requests
+            last = max(vote_requests, default=0)
             self.dispatch_requester_event(
-                IntentFiled(past.intent.record, offered, last, len(asked), past.state.together)
+                IntentFiled(past.intent.record, offered, last, len(vote_requests), past.state.together)
             )
             count += 1
         return count
@@ -666,14 +691,16 @@ class CoalitionCore(BaseCore):
         self.dispatch_requester_event(TimePassed())
 
     def on_members_connected(self, members: tuple[str, ...]) -> None:
-        send_code_statements(self, list_code_statements(self, "", RELIED_MAX, self.identity.member), members)
+        send_code_statements(
+            self, list_code_statements(self, "", DEPENDENCY_RECORDS_MAX, self.identity.member), members
+        )
         send_vouchers(self, members)
         self.dispatch_requester_event(UpdatesArrived(members))
 
     def dispatch_requester_event(self, event: Event) -> None:
         """Run the requester, and carry out its effects. Messages go into the outbox."""
         # A resumed intent is only held, and so can say why it waits.
-        if self.is_disk_reverted and not (isinstance(event, IntentFiled) and event.asks):
+        if self.is_disk_reverted and not (isinstance(event, IntentFiled) and event.request_count):
             return
         effects = self.requester.handle(self.clock.get_precise_time(), event)
         if any(isinstance(effect, StoreOwnRecords | StatusChanged) for effect in effects):
@@ -689,32 +716,34 @@ class CoalitionCore(BaseCore):
             match effect:
                 case StoreOwnRecords(records):
                     usable = self._store_requester_records(records)
-                case SendVoteRequest(ask, attached, members):
+                case SendVoteRequest(vote_request, attached, members):
                     if usable:
-                        self.outbox.append(OutgoingVoteRequest(ask, attached, members))
+                        self.outbox.append(OutgoingVoteRequest(vote_request, attached, members))
                     else:
                         # An earlier process sent another ask for this t. So this ask is not sent, and a new one
                         # follows later.
-                        log.warning("asked_before", ask=ask.id.hex())
-                case StatusChanged(intent, standing):
-                    self._store_intent_status(intent, standing)
+                        log.warning("asked_before", ask=vote_request.id.hex())
+                case StatusChanged(intent, status):
+                    self._store_intent_status(intent, status)
                     self._send_decision(intent)
                     self.outbox.append(IntentChanged(intent))
                 case WakeAt(at):
                     self.outbox.append(ScheduledWakeup(at))
 
 
-def _sign_contradiction_proofs(holdings: RecordSet, author: SigningIdentity, now: int) -> list[SignedRecord]:
+def _sign_contradiction_proofs(
+    record_set: RecordSet, signing_identity: SigningIdentity, now: int
+) -> list[SignedRecord]:
     """Write proofs of the contradictions that were found since the last call, and log them.
 
     Contradictions of this node's own organization are logged without a proof.
     """
     proofs: list[SignedRecord] = []
-    for contradiction in prove_contradictions(holdings, author, now):
-        one, other = contradiction.one.id.hex(), contradiction.other.id.hex()
+    for contradiction in prove_contradictions(record_set, signing_identity, now):
+        one, other = contradiction.first.id.hex(), contradiction.second.id.hex()
         if contradiction.proof is None:
-            log.error("contradicts_itself", accused=contradiction.one.member, one=one, other=other)
+            log.error("contradicts_itself", accused=contradiction.first.member, one=one, other=other)
         else:
-            log.warning("contradiction_proved", accused=contradiction.one.member, one=one, other=other)
+            log.warning("contradiction_proved", accused=contradiction.first.member, one=one, other=other)
             proofs.append(contradiction.proof)
     return proofs

@@ -44,28 +44,28 @@ LOGS_MAX: Final = NOTES_MAX
 def list_node_certificates(core: CoalitionCore, node: str | None = None) -> list[NodeCertificate]:
     """The certificates of all nodes or of one, of any time, the oldest first."""
     records = sorted(
-        core.holdings.list_by_type(NodeCertificate), key=lambda r: (r.header.at, r.header.number)
+        core.record_set.list_by_type(NodeCertificate), key=lambda r: (r.header.at, r.header.number)
     )
     return [record.body for record in records if node in (None, record.body.node)]
 
 
 def list_valid_node_certificates(core: CoalitionCore, node: str) -> list[NodeCertificate]:
     """The certificates of a node whose keys may sign and cosign now."""
-    held = list_valid_certificates(core.holdings, core.clock.now())
-    return [record.body for record in held if record.body.node == node]
+    valid = list_valid_certificates(core.record_set, core.clock.now())
+    return [record.body for record in valid if record.body.node == node]
 
 
 def list_log_fork_proofs(
     core: CoalitionCore,
 ) -> list[tuple[VerifiedRecord[MisbehaviorProof], SignedCheckpoint]]:
     """The valid proofs about logs of this coalition, each with the first of its checkpoints."""
-    proofs = core.holdings.list_by_type(MisbehaviorProof)
-    known = list_node_certificates(core) if proofs else []
+    proofs = core.record_set.list_by_type(MisbehaviorProof)
+    certificates = list_node_certificates(core) if proofs else []
     valid: list[tuple[VerifiedRecord[MisbehaviorProof], SignedCheckpoint]] = []
     for proof in proofs:
-        shown = verify_fork_proof(proof.body, known)
-        if shown is not None and is_origin_in_coalition(shown.checkpoint.origin, core.coalition):
-            valid.append((proof, shown))
+        checkpoint = verify_fork_proof(proof.body, certificates)
+        if checkpoint is not None and is_origin_in_coalition(checkpoint.checkpoint.origin, core.coalition):
+            valid.append((proof, checkpoint))
     return valid
 
 
@@ -86,56 +86,61 @@ def handle_cosign_request(core: CoalitionCore, frame: CosignFrame, peer: str) ->
         DecodeError: the request is malformed.
     """
     # Most notes equal those of this node, and need no verification.
-    known, notes = list_node_certificates(core), sorted(set(frame.seen).difference(list_cosigned_notes(core)))
-    others = filter(None, (verify_checkpoint(note, known) for note in notes))
+    certificates, notes = (
+        list_node_certificates(core),
+        sorted(set(frame.seen).difference(list_cosigned_notes(core))),
+    )
+    others = filter(None, (verify_checkpoint(note, certificates) for note in notes))
     _publish_log_fork_proofs(
         core,
         (
-            build_fork_proof(held, new)
+            build_fork_proof(previous, new)
             for new in others
-            if (held := _find_last_cosigned_checkpoint(core, new, known))
+            if (previous := _find_last_cosigned_checkpoint(core, new, certificates))
         ),
     )
     core.log.check_notes_against_store(notes, list_node_certificates(core, core.identity.node))
-    line = _cosign_checkpoint(core, frame, peer, known) if frame.request else b""
+    line = _cosign_checkpoint(core, frame, peer, certificates) if frame.request else b""
     return CosignatureFrame(
         line, tuple(row.note for row in core.store.find_all(CosignedCheckpointRow, peer, last=LOGS_MAX))
     )
 
 
 def _find_last_cosigned_checkpoint(
-    core: CoalitionCore, new: SignedCheckpoint, known: Sequence[NodeCertificate]
+    core: CoalitionCore, new: SignedCheckpoint, certificates: Sequence[NodeCertificate]
 ) -> SignedCheckpoint | None:
     """The newest checkpoint of a log that this node has cosigned. A member can give its key to a second node."""
     nodes = {
-        other.node for other in known if get_member_id(other.node) == get_member_id(new.certificate.node)
+        other.node
+        for other in certificates
+        if get_member_id(other.node) == get_member_id(new.certificate.node)
     }
     rows = [
         row for node in nodes if (row := core.store.find(CosignedCheckpointRow, node, new.checkpoint.origin))
     ]
-    return verify_checkpoint(max(rows, key=lambda row: row.size).note, known) if rows else None
+    return verify_checkpoint(max(rows, key=lambda row: row.size).note, certificates) if rows else None
 
 
 def _cosign_checkpoint(
-    core: CoalitionCore, frame: CosignFrame, peer: str, known: Sequence[NodeCertificate]
+    core: CoalitionCore, frame: CosignFrame, peer: str, certificates: Sequence[NodeCertificate]
 ) -> bytes:
     request = parse_add_checkpoint_request(frame.request)
     new = verify_checkpoint(request.note, list_valid_node_certificates(core, peer))
     if new is None or core.is_disk_reverted:
         return b""
-    held, now, signer = (
-        _find_last_cosigned_checkpoint(core, new, known),
+    previous, now, signer = (
+        _find_last_cosigned_checkpoint(core, new, certificates),
         core.clock.now(),
-        core.identity.author.signer,
+        core.identity.signing_identity.signer,
     )
-    if held is None and len(core.store.find_all(CosignedCheckpointRow, peer)) >= LOGS_MAX:
+    if previous is None and len(core.store.find_all(CosignedCheckpointRow, peer)) >= LOGS_MAX:
         return b""
-    if not can_cosign(held.checkpoint if held is not None else None, request, new.checkpoint):
+    if not can_cosign(previous.checkpoint if previous is not None else None, request, new.checkpoint):
         _publish_log_fork_proofs(
-            core, [build_fork_proof(held, new, request.proof, frame.old_root)] if held else []
+            core, [build_fork_proof(previous, new, request.proof, frame.old_root)] if previous else []
         )
         return b""
-    if held is None or held.checkpoint != new.checkpoint:
+    if previous is None or previous.checkpoint != new.checkpoint:
         # A witness that forgot a checkpoint in a power cut could cosign another history.
         row = CosignedCheckpointRow(
             peer, new.checkpoint.origin, new.checkpoint.size, now, new.note.to_bytes()
@@ -152,10 +157,12 @@ def _publish_log_fork_proofs(core: CoalitionCore, misbehaviours: Iterable[Misbeh
     proofs = list(filter(None, misbehaviours))
     proved = {signed.certificate.key for _, signed in (list_log_fork_proofs(core) if proofs else ())}
     for proof in proofs:
-        shown = verify_fork_proof(proof, list_node_certificates(core))
-        if shown is None or shown.certificate.key in proved:
+        checkpoint = verify_fork_proof(proof, list_node_certificates(core))
+        if checkpoint is None or checkpoint.certificate.key in proved:
             continue
-        proved.add(shown.certificate.key)
-        log.warning("two_histories", peer=shown.certificate.node, log=shown.checkpoint.origin)
-        if is_origin_in_coalition(shown.checkpoint.origin, core.coalition) and not core.is_disk_reverted:
-            core.publish([core.identity.author.create_record("misbehaviour", proof, core.clock.now())])
+        proved.add(checkpoint.certificate.key)
+        log.warning("two_histories", peer=checkpoint.certificate.node, log=checkpoint.checkpoint.origin)
+        if is_origin_in_coalition(checkpoint.checkpoint.origin, core.coalition) and not core.is_disk_reverted:
+            core.publish(
+                [core.identity.signing_identity.create_record("misbehaviour", proof, core.clock.now())]
+            )

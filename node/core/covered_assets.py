@@ -13,7 +13,7 @@ from comity.node.client.problems import RequestRefusedError
 from comity.protocol.serialization.identifiers import matches_pattern
 
 EVERY_ASSET: Final = "*/**"
-OUT: Final = "governance_missing"
+GOVERNANCE_MISSING: Final = "governance_missing"
 """The code of a request that needs a coalition which is out. Runs wait on it."""
 
 
@@ -47,5 +47,5 @@ class CoalitionCoverage(msgspec.Struct, frozen=True):
         role = f", which {decides} {subject}," if subject else ""
         message = f"The coalition {self.name}{role} is unavailable: {self.problem}"
         return RequestRefusedError(
-            OUT, message, 503, "Run `comity node doctor` to find out how to repair it."
+            GOVERNANCE_MISSING, message, 503, "Run `comity node doctor` to find out how to repair it."
         )

@@ -11,8 +11,8 @@ from comity.node.core.coalitions import BaseCore, C
 from comity.node.core.intent_state import IntentState, decode_intent_state
 from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
-from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
-from comity.protocol.decision_inputs.value_obligations import LISTS
+from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
+from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.verified import VerifiedRecord
@@ -37,8 +37,8 @@ def list_linked_intents(core: C, intent: bytes) -> list[tuple[C, bytes]]:
 
 def get_crossing_slots(core: BaseCore, intent: bytes) -> dict[bytes, list[VersionSlot]]:
     """The versions behind each origin that an intent of this node names."""
-    asked = core.holdings.get(intent, Intent)
-    if asked is None or not any(group.crossings for group in asked.body.classes):
+    intent_record = core.record_set.get(intent, Intent)
+    if intent_record is None or not any(group.crossings for group in intent_record.body.classes):
         return {}
     return {bytes.fromhex(origin): slots for origin, slots in load_intent_state(core, intent).crossed.items()}
 
@@ -46,7 +46,7 @@ def get_crossing_slots(core: BaseCore, intent: bytes) -> dict[bytes, list[Versio
 def _get_crossing_origins(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> set[bytes]:
     """The origins of the crossings into a version of this organization."""
     is_own = version.member == core.identity.member
-    intent = core.holdings.get(version.body.intent, Intent) if is_own else None
+    intent = core.record_set.get(version.body.intent, Intent) if is_own else None
     groups = (group for group in intent.body.classes if group.asset == version.body.asset) if intent else ()
     return {crossing.origin for group in groups for crossing in group.crossings}
 
@@ -66,7 +66,7 @@ def find_lost_origin(core: BaseCore, version: VerifiedRecord[MaterializationReco
 
     It is empty if there are several, or if the intent is gone.
     """
-    if version.member == core.identity.member and core.holdings.get(version.body.intent) is None:
+    if version.member == core.identity.member and core.record_set.get(version.body.intent) is None:
         return b""
     origins = _get_crossing_origins(core, version)
     if not origins or get_crossing_slots(core, version.body.intent):
@@ -76,9 +76,15 @@ def find_lost_origin(core: BaseCore, version: VerifiedRecord[MaterializationReco
 
 def find_retained_rows_source(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> bytes | None:
     """The version before an own version of a table that may have kept its rows, if a list was applied to its data."""
-    may_keep = version.member == core.identity.member and version.body.content.media_type.endswith(OLDER_ROWS)
+    may_keep = version.member == core.identity.member and version.body.content.media_type.endswith(
+        OLDER_ROWS_SUFFIX
+    )
     state = version.header.governance if may_keep else None
-    return version.body.previous if state and any(rule.code in LISTS for rule in state.restrictions) else None
+    return (
+        version.body.previous
+        if state and any(rule.code in LIST_FILTERS for rule in state.restrictions)
+        else None
+    )
 
 
 def compute_crossing_key(coalition: bytes, slot: VersionSlot) -> bytes:

@@ -16,7 +16,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import FeedCursor
 from comity.protocol.exchange.frames import FeedFrame, PageFrame, encode_frame
 
-READ_BY: Final = 2
+READER_VERSION: Final = 2
 """Raise this number when a release takes records that the one before refused. It then reads all records again."""
 
 
@@ -26,7 +26,7 @@ def get_feed_cursor(core: CoalitionCore, peer: str) -> FeedCursor | None:
 
 
 def _build_cursor_name(peer: str) -> str:
-    return f"{peer} {READ_BY}"
+    return f"{peer} {READER_VERSION}"
 
 
 def build_feed_request(core: CoalitionCore, peer: str) -> bytes:
@@ -40,15 +40,15 @@ def build_feed_request(core: CoalitionCore, peer: str) -> bytes:
 def admit_next_batch(core: CoalitionCore, records: Sequence[bytes], position: int, source: str) -> int:
     """Admit the next few records of a peer, in one commit. Returns the position after them.
 
-    Call `CoalitionCore.tell_news` after the last portion, so that deferred intents are looked at again.
+    Call `CoalitionCore.notify_requester_of_new_records` after the last portion, so that deferred intents are looked at again.
 
     Raises:
         DecodeError: one of them is not a record. Then no record of this portion is admitted.
     """
-    portion, following = decode_next_batch(records, position, core.holdings.state)
-    if portion:
-        core.admit_records(portion, source=source, tell=False)
-    return following
+    batch, next_position = decode_next_batch(records, position, core.record_set.state)
+    if batch:
+        core.admit_records(batch, source=source, notify=False)
+    return next_position
 
 
 def advance_feed_cursor(core: CoalitionCore, peer: str, page: PageFrame) -> bool:

@@ -25,13 +25,13 @@ from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICE_HEADS_MAX, NOTICE_RE
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import get_member_id, sha256
 
-OTHERS_MAX: Final = 3
+FALLBACK_NODES_MAX: Final = 3
 """Nodes that are asked instead of an author that is not connected."""
-PULL_S: Final = 10.0
+PULL_TIMEOUT_S: Final = 10.0
 """Time limit for all pulls that one notice causes."""
-TURNS: Final = 2
+FALLBACK_ROUNDS: Final = 2
 """Rounds in which others are asked. If three of a dozen nodes lie, they cannot fill both rounds."""
-AGAIN_S: Final = 1.0
+RETRY_DELAY_S: Final = 1.0
 """Pause before the next round. A node that forwards a notice may still be pulling the records that it names."""
 NOTICES_WAITING_MAX: Final = 4
 """Notices of one author that wait while an earlier notice is processed. If there are more, the oldest are dropped."""
@@ -48,22 +48,22 @@ class GossipTask:
         self._service = service
         self._gossip = gossip
         self._pending = AnnouncementQueue(service.core.coalition)
-        self._more = trio.Event()
-        self._waiting: dict[str, deque[bytes]] = {}
+        self._news_available = trio.Event()
+        self._queued_notices: dict[str, deque[bytes]] = {}
         service.on_news = self.queue_announcement
 
     def queue_announcement(self, news: Announcement) -> None:
         """Announce news with the next notice."""
         self._pending.add(news)
-        self._more.set()
+        self._news_available.set()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._publish_notices)
-            heard = self._gossip.subscribe_to_messages()
+            messages = self._gossip.subscribe_to_messages()
             task_status.started()
-            async with heard:
-                async for message in heard:
+            async with messages:
+                async for message in messages:
                     self._queue_notice(message, nursery)
 
     def _queue_notice(self, message: GossipMessage, nursery: trio.Nursery) -> None:
@@ -71,28 +71,28 @@ class GossipTask:
 
         An author that announces records that do not exist therefore delays only its own notices.
         """
-        waiting = self._waiting.get(message.author)
+        waiting = self._queued_notices.get(message.author)
         if waiting is not None:
             waiting.append(message.payload)
             return
-        self._waiting[message.author] = deque([message.payload], NOTICES_WAITING_MAX)
+        self._queued_notices[message.author] = deque([message.payload], NOTICES_WAITING_MAX)
         nursery.start_soon(self._process_author_notices, message.author)
 
     async def _process_author_notices(self, author: str) -> None:
-        waiting = self._waiting[author]
+        waiting = self._queued_notices[author]
         try:
             while waiting:
                 await self._service.run_and_log_errors(
                     author, partial(self._pull_announced_records, author, waiting.popleft())
                 )
         finally:
-            del self._waiting[author]
+            del self._queued_notices[author]
 
     async def _publish_notices(self) -> None:
         """Publish notices at the pace that the number of connected nodes allows. Later news waits for the next one."""
         while True:
-            await self._more.wait()
-            self._more = trio.Event()
+            await self._news_available.wait()
+            self._news_available = trio.Event()
             while self._pending:
                 self._gossip.publish(self._pending.pop_notice())
                 await trio.sleep(compute_publish_interval_s(1 + len(self._service.get_connected_nodes())))
@@ -101,43 +101,47 @@ class GossipTask:
         """Pull the records that a notice names and this node lacks, from the author or from a few other nodes."""
         core = self._service.core
         try:
-            wanted = await self._service.call(
+            missing = await self._service.call(
                 partial(find_missing_records, core, get_member_id(author), payload)
             )
         except DecodeError as exc:
             log.debug("notice_unreadable", peer=author, detail=str(exc))
             return
-        with trio.move_on_after(PULL_S):
-            if wanted.records:
-                await self._fetch_records(author, wanted.records)
-            for asset, partition in wanted.heads:
-                about = f"{asset} {partition}".encode()
-                for name in self._choose_source_nodes(author, about):
+        with trio.move_on_after(PULL_TIMEOUT_S):
+            if missing.records:
+                await self._fetch_records(author, missing.records)
+            for asset, partition in missing.heads:
+                subject = f"{asset} {partition}".encode()
+                for name in self._choose_source_nodes(author, subject):
                     await self._service.fetch_head_from_nodes(asset, partition, [name])
                     # If a node answers with nothing or with an older version, the next node is asked.
-                    left = await self._service.call(
+                    still_missing = await self._service.call(
                         partial(find_missing_records, core, get_member_id(author), payload)
                     )
-                    if (asset, partition) not in left.heads:
+                    if (asset, partition) not in still_missing.heads:
                         break
 
     async def _fetch_records(self, author: str, records: tuple[bytes, ...]) -> None:
         """Ask for records. If the author is not connected, other nodes are asked in up to `TURNS` rounds."""
-        about = b"".join(records)
-        for turn in range(1 if author in self._service.get_connected_nodes() else TURNS):
-            if turn:
-                await trio.sleep(AGAIN_S)
-            if await self._service.fetch_records(records, self._choose_source_nodes(author, about, turn)):
+        subject = b"".join(records)
+        for round_index in range(1 if author in self._service.get_connected_nodes() else FALLBACK_ROUNDS):
+            if round_index:
+                await trio.sleep(RETRY_DELAY_S)
+            if await self._service.fetch_records(
+                records, self._choose_source_nodes(author, subject, round_index)
+            ):
                 return
 
-    def _choose_source_nodes(self, author: str, about: bytes, turn: int = 0) -> list[str]:
+    def _choose_source_nodes(self, author: str, subject: bytes, round_index: int = 0) -> list[str]:
         connected = self._service.get_connected_nodes()
         if author in connected:
             return [author]
-        return choose_fallback_nodes(self._service.core.identity.node, about, connected, turn)
+        return choose_fallback_nodes(self._service.core.identity.node, subject, connected, round_index)
 
 
-def choose_fallback_nodes(own: str, about: bytes, connected: Iterable[str], turn: int = 0) -> list[str]:
+def choose_fallback_nodes(
+    own_node: str, subject: bytes, connected: Iterable[str], round_index: int = 0
+) -> list[str]:
     """The nodes to ask for announced records if the author of the notice is not connected.
 
     The choice depends on the asking node and on the records. If all nodes asked the same few nodes, these few could
@@ -149,9 +153,9 @@ def choose_fallback_nodes(own: str, about: bytes, connected: Iterable[str], turn
         turn: the number of earlier rounds without success. Each round asks the next nodes in the order, and continues
             with the first nodes after the last.
     """
-    ranked = sorted(connected, key=lambda name: sha256(encode([own, about, name])))
-    begin = turn * OTHERS_MAX
-    return (ranked[begin:] + ranked[:begin])[:OTHERS_MAX]
+    ranked = sorted(connected, key=lambda name: sha256(encode([own_node, subject, name])))
+    begin = round_index * FALLBACK_NODES_MAX
+    return (ranked[begin:] + ranked[:begin])[:FALLBACK_NODES_MAX]
 
 
 class AnnouncementQueue:
@@ -205,9 +209,9 @@ def find_missing_records(core: CoalitionCore, member: str, payload: bytes) -> Pe
         DecodeError: the payload is not a notice.
     """
     notice = decode_notice(payload)
-    if notice.coalition != core.coalition or member not in core.holdings.epoch.members:
+    if notice.coalition != core.coalition or member not in core.record_set.epoch.members:
         return PendingPulls()
-    records = tuple(r for r in notice.records if core.holdings.peek(r) is None)
+    records = tuple(r for r in notice.records if core.record_set.peek(r) is None)
     return PendingPulls(records, tuple(_iter_heads_to_pull(core, member, notice.heads)))
 
 
@@ -215,7 +219,7 @@ def _iter_heads_to_pull(
     core: CoalitionCore, member: str, heads: Iterable[PartitionHead]
 ) -> Iterable[tuple[str, str]]:
     for head in heads:
-        if core.holdings.epoch.find_asset_writer(head.asset) != member:
+        if core.record_set.epoch.find_asset_writer(head.asset) != member:
             continue
         known = core.store.list_heads(head.asset, head.partition, coalition=core.coalition)
         older = bool(known) and known[0].generation < head.generation

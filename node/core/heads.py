@@ -21,7 +21,7 @@ from comity.attestation.state_machines.invalidation import resolve_head_version
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.releases import list_versions_since_last_copy
 from comity.node.core.coalitions import BaseCore, C
-from comity.node.store.head_names import PREVIEWS, build_head_name, list_head_names
+from comity.node.store.head_names import ALL_PREVIEWS, build_head_name, list_head_names
 from comity.node.store.rows import Head
 from comity.protocol.bodies.execution import (
     Intent,
@@ -31,7 +31,7 @@ from comity.protocol.bodies.execution import (
     Permit,
 )
 from comity.protocol.bodies.governance import Credential
-from comity.protocol.decision_inputs.execution_modes import APART
+from comity.protocol.decision_inputs.execution_modes import ISOLATED_ENVIRONMENTS
 from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.verified import (
     AnyRecord,
@@ -44,19 +44,19 @@ Partitions: TypeAlias = str | Collection[str] | None
 """One partition, several, or all."""
 
 
-def iter_new_heads(holdings: RecordSet, coalition: bytes, arrived: Iterable[AnyRecord]) -> Iterator[Head]:
+def iter_new_heads(record_set: RecordSet, coalition: bytes, arrived: Iterable[AnyRecord]) -> Iterator[Head]:
     """The heads that records raise as they arrive.
 
     If the permit or the intent of an actuation is not held, the actuation becomes a head when they arrive.
     """
     seen: set[bytes] = set()
     for record in arrived:
-        for actuation in _find_related_materializations(holdings, record):
-            if actuation.id not in seen and _can_be_head(holdings, coalition, actuation):
-                seen.add(actuation.id)
-                body = actuation.body
-                for name in list_head_names(body.asset, actuation.header.realm):
-                    yield Head(coalition, name, body.partition, body.generation, actuation.id)
+        for materialization in _find_related_materializations(record_set, record):
+            if materialization.id not in seen and _can_be_head(record_set, coalition, materialization):
+                seen.add(materialization.id)
+                body = materialization.body
+                for name in list_head_names(body.asset, materialization.header.realm):
+                    yield Head(coalition, name, body.partition, body.generation, materialization.id)
 
 
 def get_highest_generations(
@@ -65,7 +65,7 @@ def get_highest_generations(
     """The highest generation of some slots that was promoted, over all realms; 0 if none was promoted."""
     highest = dict.fromkeys(partitions, 0)
     for core in cores:
-        for name in (asset, build_head_name(asset, PREVIEWS)):
+        for name in (asset, build_head_name(asset, ALL_PREVIEWS)):
             for head in _read_stored_heads(core, name, partitions):
                 highest[head.partition] = max(head.generation, highest[head.partition])
     return highest
@@ -73,7 +73,9 @@ def get_highest_generations(
 
 def has_preview_version(core: BaseCore, asset: str) -> bool:
     """Whether a version of an asset was made in a preview."""
-    return bool(core.store.list_heads(build_head_name(asset, PREVIEWS), coalition=core.coalition, limit=1))
+    return bool(
+        core.store.list_heads(build_head_name(asset, ALL_PREVIEWS), coalition=core.coalition, limit=1)
+    )
 
 
 def _read_stored_heads(core: BaseCore, name: str, partitions: Partitions) -> list[Head]:
@@ -98,7 +100,7 @@ def list_effective_heads(
     if realm != PRODUCTION:
         for head in list_environment_heads(core, asset, partition, realm):
             before = newest.get(head.partition)
-            if before is None or realm not in APART or before.generation < head.generation:
+            if before is None or realm not in ISOLATED_ENVIRONMENTS or before.generation < head.generation:
                 newest[head.partition] = head
     return [find_readable_head(core, newest[key]) or newest[key] for key in sorted(newest)]
 
@@ -112,34 +114,37 @@ def find_latest_heads(cores: Iterable[C], asset: str, partition: str, realm: str
 
 def find_readable_head(core: BaseCore, head: Head) -> Head | None:
     """The version of a slot that this organization can read. None if a partner has approved no version for it yet."""
-    holdings, member = core.holdings, core.identity.member
-    is_copy = holdings.epoch.find_asset_writer(head.asset) != member
-    version = holdings.get(head.actuation, MaterializationRecord) if is_copy else None
+    record_set, member = core.record_set, core.identity.member
+    is_copy = record_set.epoch.find_asset_writer(head.asset) != member
+    version = record_set.get(head.actuation, MaterializationRecord) if is_copy else None
     if version is None:
         return head
-    copied = list_versions_since_last_copy(holdings, version, member)[-1:]
+    copied = list_versions_since_last_copy(record_set, version, member)[-1:]
     return replace(head, generation=copied[0].body.generation, actuation=copied[0].id) if copied else None
 
 
 def list_environment_heads(core: BaseCore, asset: str, partitions: Partitions, realm: str) -> list[Head]:
     """The versions of one realm alone that count as the newest of the slots of an asset, by partition."""
     heads = _read_stored_heads(core, build_head_name(asset, realm), partitions)
-    counting = (resolve_effective_head(core.holdings, replace(head, asset=asset)) for head in heads)
-    is_preview = realm != PRODUCTION and realm not in APART
+    effective_heads = (resolve_effective_head(core.record_set, replace(head, asset=asset)) for head in heads)
+    is_preview = realm != PRODUCTION and realm not in ISOLATED_ENVIRONMENTS
     return [
-        stands
-        for stands in counting
-        if stands is not None and not (is_preview and _is_preview_closed(core.holdings, stands.actuation))
+        effective_head
+        for effective_head in effective_heads
+        if effective_head is not None
+        and not (is_preview and _is_preview_closed(core.record_set, effective_head.actuation))
     ]
 
 
-def _is_preview_closed(holdings: RecordSet, version: bytes) -> bool:
+def _is_preview_closed(record_set: RecordSet, version: bytes) -> bool:
     """Whether the preview that made a version has ended. Its credential is revoked then, and its data are deleted."""
-    actuation = holdings.get(version, MaterializationRecord)
-    intent = holdings.get(actuation.body.intent, Intent) if actuation is not None else None
+    materialization = record_set.get(version, MaterializationRecord)
+    intent = record_set.get(materialization.body.intent, Intent) if materialization is not None else None
     if intent is None:
         return False
-    return any(r.header.kind == "revocation" for r in holdings.list_adverse_records({intent.body.credential}))
+    return any(
+        r.header.kind == "revocation" for r in record_set.list_adverse_records({intent.body.credential})
+    )
 
 
 def get_previous_versions(core: BaseCore, asset: str, partitions: Partitions, realm: str) -> dict[str, bytes]:
@@ -147,37 +152,44 @@ def get_previous_versions(core: BaseCore, asset: str, partitions: Partitions, re
 
     Versions that are made in one of the less harmful ways name the version of production, but do not replace it.
     """
-    of = PRODUCTION if realm in APART else realm
-    return {head.partition: head.actuation for head in list_environment_heads(core, asset, partitions, of)}
+    target_realm = PRODUCTION if realm in ISOLATED_ENVIRONMENTS else realm
+    return {
+        head.partition: head.actuation
+        for head in list_environment_heads(core, asset, partitions, target_realm)
+    }
 
 
-def resolve_effective_head(holdings: RecordSet, head: Head) -> Head | None:
+def resolve_effective_head(record_set: RecordSet, head: Head) -> Head | None:
     """The version that counts in a slot, if `head` is the newest version made; None if no version counts."""
-    version = resolve_head_version(holdings, head.actuation)
+    version = resolve_head_version(record_set, head.actuation)
     if version == head.actuation:
         return head
-    actuation = holdings.get(version, MaterializationRecord)
-    if actuation is None:
+    materialization = record_set.get(version, MaterializationRecord)
+    if materialization is None:
         return None
-    return Head(head.coalition, head.asset, head.partition, actuation.body.generation, actuation.id)
+    return Head(
+        head.coalition, head.asset, head.partition, materialization.body.generation, materialization.id
+    )
 
 
 def _find_related_materializations(
-    holdings: RecordSet, record: AnyRecord
+    record_set: RecordSet, record: AnyRecord
 ) -> list[VerifiedRecord[MaterializationRecord]]:
     """The actuations that a new record may make heads: the record itself, those under a permit, those of an intent."""
     if has_body_type(record, MaterializationRecord):
         return [record]
     if has_body_type(record, Permit):
-        return filter_by_body_type(MaterializationRecord, holdings.list_by_subject(record.id))
+        return filter_by_body_type(MaterializationRecord, record_set.list_by_subject(record.id))
     if has_body_type(record, Intent):
-        permits = filter_by_body_type(Permit, holdings.list_by_subject(record.id))
-        return [version for permit in permits for version in _find_related_materializations(holdings, permit)]
+        permits = filter_by_body_type(Permit, record_set.list_by_subject(record.id))
+        return [
+            version for permit in permits for version in _find_related_materializations(record_set, permit)
+        ]
     return []
 
 
 def _can_be_head(
-    holdings: RecordSet, coalition: bytes, record: VerifiedRecord[MaterializationRecord]
+    record_set: RecordSet, coalition: bytes, record: VerifiedRecord[MaterializationRecord]
 ) -> bool:
     """Whether an actuation may be a head: its writer promoted it, under its own permit in an epoch of this coalition.
 
@@ -186,17 +198,17 @@ def _can_be_head(
     body = record.body
     if record.header.outcome != "promoted" or record.header.coalition != coalition:
         return False
-    if holdings.epoch.find_asset_writer(body.asset) != record.member:
+    if record_set.epoch.find_asset_writer(body.asset) != record.member:
         return False
-    permit, intent = holdings.get(body.permit, Permit), holdings.get(body.intent, Intent)
+    permit, intent = record_set.get(body.permit, Permit), record_set.get(body.intent, Intent)
     if permit is None or intent is None:
         return False
-    granted, asked = permit.body, intent.body
+    permit_body, intent_body = permit.body, intent.body
     return (
         permit.member == intent.member == record.member
-        and granted.intent == intent.id
-        and granted.epoch in holdings.epochs
-        and any(_includes_version_slot(group, body) for group in asked.classes)
+        and permit_body.intent == intent.id
+        and permit_body.epoch in record_set.epochs
+        and any(_includes_version_slot(group, body) for group in intent_body.classes)
     )
 
 
@@ -217,30 +229,32 @@ def is_intent_outdated(core: BaseCore, intent: VerifiedRecord[Intent]) -> bool:
     A new request for the same work would need a new intent, so an approval of this intent is useless.
     """
     return (
-        _has_expired(core.holdings, intent, core.clock.now())
+        _has_expired(core.record_set, intent, core.clock.now())
         or _has_newer_outputs(core, intent)
         or has_newer_inputs(core, intent)
     )
 
 
-def _has_expired(holdings: RecordSet, intent: VerifiedRecord[Intent], now: int) -> bool:
+def _has_expired(record_set: RecordSet, intent: VerifiedRecord[Intent], now: int) -> bool:
     """Whether the credential or the launch ticket of an intent has expired."""
-    under = (holdings.get(named) for named in (intent.body.credential, *intent.header.subject))
+    authorizations = (
+        record_set.get(record_id) for record_id in (intent.body.credential, *intent.header.subject)
+    )
     return any(
         isinstance(record.body, (Credential, LaunchTicket)) and now >= record.body.not_after
-        for record in under
+        for record in authorizations
         if record is not None
     )
 
 
 def has_newer_inputs(core: BaseCore, intent: VerifiedRecord[Intent]) -> bool:
     """Whether an input that an intent names has a newer version, which the work would read instead."""
-    for read in intent.body.collect_input_ids():
-        version = core.holdings.get(read, MaterializationRecord)
+    for input_id in intent.body.collect_input_ids():
+        version = core.record_set.get(input_id, MaterializationRecord)
         if version is None:
             continue
         newest = list_effective_heads(core, version.body.asset, version.body.partition, intent.header.realm)
-        if newest and newest[0].actuation != read:
+        if newest and newest[0].actuation != input_id:
             return True
     return False
 

@@ -34,14 +34,20 @@ class NodeIdentity:
 
     member: str
     node: str
-    author: SigningIdentity
+    signing_identity: SigningIdentity
     automation: bytes | None = None
-    earlier: tuple[Signer, ...] = ()
+    previous_keys: tuple[Signer, ...] = ()
 
     def with_certificate(self, certificate: bytes) -> NodeIdentity:
-        return replace(self, author=replace(self.author, authority=certificate))
+        return replace(self, signing_identity=replace(self.signing_identity, authority=certificate))
 
     def with_signing_check(self, check: Callable[[], None]) -> NodeIdentity:
         """The same identity, whose keys call `check` before each signature."""
-        own, *earlier = (_GuardedKey(key, check) for key in (self.author.signer, *self.earlier))
-        return replace(self, author=replace(self.author, signer=own), earlier=tuple(earlier))
+        current, *previous = (
+            _GuardedKey(key, check) for key in (self.signing_identity.signer, *self.previous_keys)
+        )
+        return replace(
+            self,
+            signing_identity=replace(self.signing_identity, signer=current),
+            previous_keys=tuple(previous),
+        )

@@ -16,7 +16,7 @@ from comity.node.client.step_schemas import ExecutionModePrediction
 from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
 
-TERMS_KEPT_MAX: Final = 16
+REASONS_STORED_MAX: Final = 16
 """Causes, and needs, that are kept for one way. That is more than people read."""
 
 
@@ -48,11 +48,13 @@ class IntentState:
         """The state in bytes. If only the ticket is set, these are the id of the ticket alone."""
         if self == IntentState(self.ticket):
             return self.ticket
-        kept = [
-            replace(way, causes=way.causes[:TERMS_KEPT_MAX], needs=way.needs[:TERMS_KEPT_MAX])
-            for way in self.ways
+        truncated = [
+            replace(
+                attempt, causes=attempt.causes[:REASONS_STORED_MAX], needs=attempt.needs[:REASONS_STORED_MAX]
+            )
+            for attempt in self.ways
         ]
-        fields = msgspec.to_builtins(replace(self, ways=kept))
+        fields = msgspec.to_builtins(replace(self, ways=truncated))
         del fields["ticket"]
         # The id is padded, so that the rest always begins at the same position.
         return self.ticket.ljust(DIGEST_BYTES, b"\0") + msgspec.json.encode(fields)

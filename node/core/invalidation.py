@@ -15,7 +15,7 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.evaluation.adverse import OUT_OF_DATE, is_out_of_date_report
 from comity.attestation.evaluation.passed_checks import ASSET_CHECK
 from comity.attestation.state_machines.invalidation import (
-    FAILED,
+    VERIFICATION_FAILED,
     VersionValidity,
     get_version_findings,
     get_version_validity,
@@ -40,7 +40,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type, has_body_type
 
 log = structlog.get_logger("comity.node")
-ELSEWHERE: Final = Cause(code="found_wrong_elsewhere")
+INVALIDATED_ELSEWHERE: Final = Cause(code="found_wrong_elsewhere")
 """The only reason that one coalition is told for what was found in another."""
 
 
@@ -52,33 +52,42 @@ def build_invalidation_records(
     Nothing is written until the taxonomy and the policies of the epoch have arrived, because adverse records cannot be
     weighed without them.
     """
-    unsettled, holdings, store = core.unsettled, core.holdings, core.store
-    if not unsettled or holdings.get_governance() is None:
+    to_recheck, record_set, store = core.versions_to_recheck, core.record_set, core.store
+    if not to_recheck or record_set.get_governance() is None:
         return []
     records: list[SignedRecord] = []
-    author, now = core.identity.author, core.clock.now()
-    wrong, derived = unsettled.pop_batch(holdings, store)
-    for version in wrong:
+    identity, now = core.identity.signing_identity, core.clock.now()
+    invalidated, derived = to_recheck.pop_batch(record_set, store)
+    for version in invalidated:
         heads = list_effective_heads(core, version.body.asset, version.body.partition, version.header.realm)
         is_newest = any(head.actuation == version.id for head in heads)
-        answer = retract_failed_version(
-            holdings, author, version, now, is_newest=is_newest, is_cleared=may_roll_back_to
+        retraction = retract_failed_version(
+            record_set, identity, version, now, is_newest=is_newest, passes_access_check=may_roll_back_to
         )
-        if answer is not None:
+        if retraction is not None:
             log.warning(
                 "version_taken_back",
                 asset=version.body.asset,
                 partition=version.body.partition,
                 actuation=version.id.hex(),
-                outcome=answer.header.outcome,
+                outcome=retraction.header.outcome,
             )
-            records.append(answer)
-        unsettled.queue_descendant_check(version.id, wrong=get_version_validity(holdings, version.id, now))
+            records.append(retraction)
+        to_recheck.queue_descendant_check(
+            version.id, validity=get_version_validity(record_set, version.id, now)
+        )
         propagate_invalidation(core, version)
     for version in derived:
-        knows = not holdings.list_adverse_records({version.id}) or _can_resolve_all_origins(core, version)
+        can_resolve = not record_set.list_adverse_records({version.id}) or _can_resolve_all_origins(
+            core, version
+        )
         for record in update_taint_records(
-            holdings, author, version, now, _iter_origin_validity(core, version), knows_origins=knows
+            record_set,
+            identity,
+            version,
+            now,
+            _iter_origin_validity(core, version),
+            knows_origins=can_resolve,
         ):
             if record.header.kind == "observation":
                 log.warning("version_marked", asset=version.body.asset, actuation=version.id.hex())
@@ -97,27 +106,27 @@ def _iter_origin_validity(
     """
     now, others = core.clock.now(), core.coalitions.list_other_cores(core)
     if (before := find_retained_rows_source(core, version)) is not None and is_version_out_of_date(
-        core.holdings, before, now
+        core.record_set, before, now
     ):
         yield VersionValidity.OUT_OF_DATE, before
     for origin, slot in iter_cross_coalition_inputs(core, version):
         yield from (
-            (get_version_validity(c.holdings, i, now), origin)
+            (get_version_validity(c.record_set, i, now), origin)
             for c in others
-            for i in c.holdings.get_committed_version_ids(slot)
+            for i in c.record_set.get_committed_version_ids(slot)
         )
     if (lost := find_lost_origin(core, version)) is not None:
         # The twins still name these versions as their inputs.
-        for other, twin in core.coalitions.find_counterpart_records(core, version):
-            yield infer_input_validity(other.holdings, twin, now), lost
+        for other, counterpart in core.coalitions.find_counterpart_records(core, version):
+            yield infer_input_validity(other.record_set, counterpart, now), lost
 
 
 def _can_resolve_all_origins(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> bool:
     """Whether the node can look at all versions that have crossed into a version. Their coalition may be out."""
-    held = (
+    input_records = (
         core.coalitions.find_versions_in_slot(slot) for _, slot in iter_cross_coalition_inputs(core, version)
     )
-    return find_lost_origin(core, version) is None and all(held)
+    return find_lost_origin(core, version) is None and all(input_records)
 
 
 def propagate_invalidation(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> None:
@@ -126,33 +135,33 @@ def propagate_invalidation(core: BaseCore, version: VerifiedRecord[Materializati
     if (
         slot is None
         or not core.coalitions.has_multiple
-        or not core.holdings.list_adverse_records({version.id})
+        or not core.record_set.list_adverse_records({version.id})
     ):
         return
     for other in core.coalitions.list_other_cores(core):
-        other.unsettled.queue_descendant_check(
+        other.versions_to_recheck.queue_descendant_check(
             compute_crossing_key(other.coalition, slot),
-            wrong=get_version_validity(core.holdings, version.id, now),
+            validity=get_version_validity(core.record_set, version.id, now),
         )
     _propagate_failed_checks(core, version)
     # A mark does not go to the twins: they have the same inputs, and get marks of their own.
     reports = _exclude_withdrawn_reports(
-        core, filter_by_body_type(Verification, core.holdings.list_adverse_records({version.id}))
+        core, filter_by_body_type(Verification, core.record_set.list_adverse_records({version.id}))
     )
-    is_old = any(is_out_of_date_report(report.body) for report in reports) and is_version_out_of_date(
-        core.holdings, version.id, now
+    is_out_of_date = any(is_out_of_date_report(report.body) for report in reports) and is_version_out_of_date(
+        core.record_set, version.id, now
     )
-    for other, twin in core.coalitions.find_counterpart_records(core, version):
-        other.unsettled.queue_input_check(twin.id)
-        if _has_failed(core, version) and not _has_failed(other, twin):
-            other.publish([_sign_failed_verification(other, twin, ELSEWHERE)])
-        if is_old and not is_version_out_of_date(other.holdings, twin.id, now):
-            other.publish([sign_out_of_date_report(other, twin)])
+    for other, counterpart in core.coalitions.find_counterpart_records(core, version):
+        other.versions_to_recheck.queue_input_check(counterpart.id)
+        if _has_failed(core, version) and not _has_failed(other, counterpart):
+            other.publish([_sign_failed_verification(other, counterpart, INVALIDATED_ELSEWHERE)])
+        if is_out_of_date and not is_version_out_of_date(other.record_set, counterpart.id, now):
+            other.publish([sign_out_of_date_report(other, counterpart)])
 
 
 def sign_out_of_date_report(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> SignedRecord:
     """Sign that a withdrawal has reached a version. The number tells it from a report that was just taken back."""
-    number = len(core.holdings.list_adverse_records({version.id}))
+    number = len(core.record_set.list_adverse_records({version.id}))
     return _sign_failed_verification(
         core, version, Cause(code=OUT_OF_DATE, parameters={"number": number} if number else {})
     )
@@ -162,7 +171,7 @@ def _sign_failed_verification(
     core: BaseCore, version: VerifiedRecord[MaterializationRecord], check: Cause
 ) -> SignedRecord:
     body, realm = Verification(salt=NO_SALT, checks=(check,)), version.header.realm
-    return core.identity.author.create_record(
+    return core.identity.signing_identity.create_record(
         "verification", body, core.clock.now(), subject=(version.id,), outcome="failed", realm=realm
     )
 
@@ -173,8 +182,8 @@ def group_check_results(
     """The results that this organization's node has recorded for a version, by check, also the withdrawn ones."""
     by_check: dict[str, list[VerifiedRecord[Observation]]] = {}
     for record in (
-        *core.holdings.list_by_subject(version.id),
-        *core.holdings.list_adverse_records({version.id}),
+        *core.record_set.list_by_subject(version.id),
+        *core.record_set.list_adverse_records({version.id}),
     ):
         is_own = record.member == core.identity.member and record.role == "node"
         if is_own and has_body_type(record, Observation) and record.body.claim == ASSET_CHECK:
@@ -184,24 +193,32 @@ def group_check_results(
 
 def _propagate_failed_checks(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> None:
     """Record a failed check for the twins that lack it. After a restore, only a partner may have sent it back."""
-    for other, twin in core.coalitions.find_counterpart_records(core, version):
-        there = group_check_results(other, twin)
+    for other, counterpart in core.coalitions.find_counterpart_records(core, version):
+        counterpart_results = group_check_results(other, counterpart)
         for check, results in group_check_results(core, version).items():
-            failed, known = ([r for r in some if r.is_adverse()] for some in (results, there.get(check, [])))
-            standing = _exclude_withdrawn_reports(core, failed)
-            if standing and len(known) < len(failed) and not _exclude_withdrawn_reports(other, known):
-                body, now = msgspec.structs.replace(standing[0].body, salt=NO_SALT), core.clock.now()
-                report = other.identity.author.create_record(
-                    "observation", body, now, subject=(twin.id,), outcome="failed", realm=twin.header.realm
+            failed, known = (
+                [r for r in records if r.is_adverse()]
+                for records in (results, counterpart_results.get(check, []))
+            )
+            active_failures = _exclude_withdrawn_reports(core, failed)
+            if active_failures and len(known) < len(failed) and not _exclude_withdrawn_reports(other, known):
+                body, now = msgspec.structs.replace(active_failures[0].body, salt=NO_SALT), core.clock.now()
+                report = other.identity.signing_identity.create_record(
+                    "observation",
+                    body,
+                    now,
+                    subject=(counterpart.id,),
+                    outcome="failed",
+                    realm=counterpart.header.realm,
                 )
                 other.publish([report])
 
 
 def _exclude_withdrawn_reports(core: BaseCore, reports: list[VerifiedRecord[B]]) -> list[VerifiedRecord[B]]:
-    against = core.holdings.list_adverse_records
-    return [r for r in reports if all(record.header.kind != "revocation" for record in against({r.id}))]
+    find_adverse = core.record_set.list_adverse_records
+    return [r for r in reports if all(record.header.kind != "revocation" for record in find_adverse({r.id}))]
 
 
 def _has_failed(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> bool:
-    objection = get_version_findings(core.holdings, version, core.clock.now())
-    return objection is not None and FAILED in objection.codes
+    objection = get_version_findings(core.record_set, version, core.clock.now())
+    return objection is not None and VERIFICATION_FAILED in objection.codes

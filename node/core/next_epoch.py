@@ -21,12 +21,12 @@ from comity.node.core.coalitions import BaseCore
 from comity.node.core.outgoing import GovernanceChanged, ScheduledWakeup
 from comity.node.store.state_rows import BallotRecoveryRow
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.limits import ASK_AHEAD_S
+from comity.protocol.limits import VOTE_REQUEST_AHEAD_S
 from comity.protocol.serialization.envelope import SignedRecord
 
 log = structlog.get_logger("comity.node")
 
-SILENCE_S: Final = 24 * 3_600
+SILENCE_TIMEOUT_S: Final = 24 * 3_600
 """Seconds after which a node with a restored store counts a member as silent for good."""
 
 
@@ -35,28 +35,30 @@ class EpochChooser:
 
     def __init__(self, core: BaseCore) -> None:
         self._core = core
-        self._machine = EpochDrafts(core.identity.author, core.holdings, core.identity.earlier)
+        self._machine = EpochDrafts(
+            core.identity.signing_identity, core.record_set, core.identity.previous_keys
+        )
         self._wakes_at = 0.0
-        self._newcomers: dict[bytes, tuple[SignedRecord, ...]] = {}
+        self._invitee_records: dict[bytes, tuple[SignedRecord, ...]] = {}
 
     @property
     def drafts(self) -> tuple[EpochDraft, ...]:
         return self._machine.drafts
 
-    def update_certificate(self, author: SigningIdentity) -> None:
+    def update_certificate(self, identity: SigningIdentity) -> None:
         """Go on with the same key, under a new certificate."""
-        self._machine.update_certificate(author)
+        self._machine.update_certificate(identity)
 
     def get_ballot_resume_time(self) -> int | None:
-        """As `EpochDrafts.silent_until`."""
+        """As `EpochDrafts.get_voting_resume_time`."""
         return self._machine.get_voting_resume_time(self._core.clock.now())
 
     def get_invitee_records(self, draft: bytes) -> tuple[SignedRecord, ...]:
         """The records that newcomers have signed, and that verify when the draft is the epoch in force."""
-        return self._newcomers.get(draft, ())
+        return self._invitee_records.get(draft, ())
 
     def add_draft(
-        self, record: SignedRecord, newcomers: Iterable[SignedRecord] = (), *, offer: bool = False
+        self, record: SignedRecord, invitee_records: Iterable[SignedRecord] = (), *, broadcast: bool = False
     ) -> bool:
         """Take a draft, or more signatures for it. Returns whether anything was new.
 
@@ -65,15 +67,15 @@ class EpochChooser:
             offer: whether the other members get it at once. Otherwise they find it in the next page.
 
         Raises:
-            VerificationError, DecodeError: as `EpochDrafts.take`.
+            VerificationError, DecodeError: as `EpochDrafts.add_draft`.
         """
         is_new = self._machine.add_draft(record)
-        known = {signed.id: signed for signed in (*self.get_invitee_records(record.id), *newcomers)}
+        known = {signed.id: signed for signed in (*self.get_invitee_records(record.id), *invitee_records)}
         if known:
-            self._newcomers[record.id] = tuple(known.values())
+            self._invitee_records[record.id] = tuple(known.values())
         if is_new:
             self._core.outbox.append(GovernanceChanged())
-        if offer:
+        if broadcast:
             self._core.send_records([record])
         return is_new
 
@@ -84,7 +86,7 @@ class EpochChooser:
         except (VerificationError, DecodeError) as exc:
             log.debug("draft_ignored", epoch=record.id.hex(), detail=str(exc))
 
-    def advance_ballots(self, voter: Voter, take_epoch: Callable[[SignedRecord], object]) -> None:
+    def advance_ballots(self, voter: Voter, accept_epoch: Callable[[SignedRecord], object]) -> None:
         """Say what is due in the ballots, and take the epoch that was chosen."""
         core, now = self._core, self._core.clock.now()
         while True:
@@ -92,7 +94,7 @@ class EpochChooser:
             if chosen is not None:
                 # If too many epochs wait for their time, this one is taken when the first of them has begun.
                 with suppress(VerificationError):
-                    take_epoch(chosen)
+                    accept_epoch(chosen)
             self._publish_invitee_records()
             due = self._machine.sign_next_ballot_vote(now)
             if (
@@ -108,10 +110,10 @@ class EpochChooser:
 
     def _publish_invitee_records(self) -> None:
         """Publish the newcomers' records if their epoch is known, also if another member has brought it."""
-        drafts = [draft for draft in self._newcomers if self._core.holdings.has_epoch(draft)]
-        admitted = [record for draft in drafts for record in self._newcomers[draft]]
+        drafts = [draft for draft in self._invitee_records if self._core.record_set.has_epoch(draft)]
+        admitted = [record for draft in drafts for record in self._invitee_records[draft]]
         if admitted:
-            self._newcomers.clear()
+            self._invitee_records.clear()
             self._core.publish(admitted, own=False)
 
     def _has_complete_ballot_history(self, voter: Voter) -> bool:
@@ -120,20 +122,20 @@ class EpochChooser:
         A store that was restored from a backup may lack the newest of it. The other members have it. So the node waits
         until it has read the records of all of them, or until there is an epoch that began after the restoration.
 
-        After `SILENCE_S` it no longer waits for members that stay silent, up to as many as may be faulty. Otherwise the
+        After `SILENCE_TIMEOUT_S` it no longer waits for members that stay silent, up to as many as may be faulty. Otherwise the
         others could never dismiss such a member.
         """
         core = self._core
-        epoch, copied = core.holdings.epoch, core.store.copied_at
-        if not copied or epoch.body.started > copied + ASK_AHEAD_S:
+        epoch, copied = core.record_set.epoch, core.store.copied_at
+        if not copied or epoch.body.started > copied + VOTE_REQUEST_AHEAD_S:
             return True
-        learned = core.store.find(BallotRecoveryRow, core.coalition)
-        if learned is not None and learned.copied >= copied:
+        recalled = core.store.find(BallotRecoveryRow, core.coalition)
+        if recalled is not None and recalled.copied >= copied:
             return True
-        unread = sum(
+        unsynced_count = sum(
             not voter.is_synced_with({name}) for name in epoch.members if name != core.identity.member
         )
-        if unread > (epoch.faults if core.clock.now() > copied + SILENCE_S else 0):
+        if unsynced_count > (epoch.faults if core.clock.now() > copied + SILENCE_TIMEOUT_S else 0):
             return False
         core.store.save(BallotRecoveryRow(core.coalition, copied))
         return True

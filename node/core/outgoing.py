@@ -16,13 +16,13 @@ from comity.protocol.serialization.envelope import SignedRecord
 class OutgoingVoteRequest:
     """An ask on its way to some members' nodes; `attached` are the records that travel with it."""
 
-    ask: SignedRecord
+    vote_request: SignedRecord
     attached: tuple[SignedRecord, ...]
     members: tuple[str, ...]
 
     def to_frame(self) -> bytes:
         records = tuple(record.to_bytes() for record in self.attached)
-        return encode_frame(VoteRequestFrame(ask=self.ask.to_bytes(), records=records))
+        return encode_frame(VoteRequestFrame(ask=self.vote_request.to_bytes(), records=records))
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,8 +44,10 @@ class Announcement:
 def build_announcement(records: Iterable[SignedRecord], heads: Iterable[Head]) -> Announcement:
     """The news about records that this organization has just written, and about the heads that they raised."""
     governance = tuple(r.id for r in records if r.kind.select_log(r.header.outcome) == "governance")
-    raised = (PartitionHead(head.asset, head.generation, head.actuation, head.partition) for head in heads)
-    return Announcement(governance, tuple(raised))
+    slot_heads = (
+        PartitionHead(head.asset, head.generation, head.actuation, head.partition) for head in heads
+    )
+    return Announcement(governance, tuple(slot_heads))
 
 
 @dataclass(frozen=True, slots=True)

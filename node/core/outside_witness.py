@@ -20,9 +20,9 @@ import trio
 
 from comity import __version__
 from comity.attestation.logs.notes import (
-    COSIGNS,
+    COSIGNATURE_KEY_TYPE,
     NUMBER,
-    SIGNS,
+    SIGNATURE_KEY_TYPE,
     Verifier,
     parse_checkpoint,
     parse_note,
@@ -31,32 +31,32 @@ from comity.attestation.logs.notes import (
 from comity.attestation.logs.witness import AddCheckpointRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.core.own_log import WitnessReply
-from comity.node.core.witnessing import ANSWER_S
+from comity.node.core.witnessing import RESPONSE_TIMEOUT_S
 from comity.node.os_utils.outgoing_http import HttpRoute, build_http_route, shut_down_sockets
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import NOTE_BYTES_MAX
 from comity.protocol.serialization.identifiers import sha256
 
-TIMEOUT_S: Final = ANSWER_S - 2
+TIMEOUT_S: Final = RESPONSE_TIMEOUT_S - 2
 """The time for all requests of one turn. The node still takes a cosignature if only the monitoring prefix is slow."""
 THREADS_MAX: Final = 2
 """The thread that asks a witness, and one that still waits for a name server after its timeout."""
 _SIZE: Final = re.compile(rf"{NUMBER}\n".encode())
-_REFUSED: Final = (
+_INCONSISTENT_LOG_MESSAGE: Final = (
     "the witness reports that this log is inconsistent with the one it cosigned earlier. If the node's disk"
     " was reverted to an earlier state, run `comity key renew`"
 )
 
 
 class OutsideWitness:
-    """Implements `Witness` for one coalition's log. The arguments are the checked fields of a `NamedWitness`."""
+    """Implements `Witness` for one coalition's log. The arguments are the checked fields of a `ExternalWitness`."""
 
     def __init__(self, core: CoalitionCore, key: str, url: str, monitor: str) -> None:
         # Some lists of witnesses give the key the type of a log's key. Its cosignatures have their own type.
-        self._key = replace(parse_verifier(key), type=COSIGNS)
+        self._key = replace(parse_verifier(key), type=COSIGNATURE_KEY_TYPE)
         self._core, self._url, self._monitor = core, url, monitor or url
         self._threads = trio.CapacityLimiter(THREADS_MAX)
-        self._is_first = True
+        self._is_first_request = True
         self.name = self._key.name
 
     async def request_cosignature(
@@ -64,22 +64,22 @@ class OutsideWitness:
     ) -> WitnessReply | str:  # noqa: ARG002
         reply, deadline = WitnessReply(), trio.current_time() + TIMEOUT_S
         if request is not None:
-            answer = await self._call_endpoint(self._url, "add-checkpoint", request.to_bytes(), deadline)
-            if isinstance(answer, str):
-                return answer
-            reply = self._parse_reply(origin, request, *answer)
+            response = await self._call_endpoint(self._url, "add-checkpoint", request.to_bytes(), deadline)
+            if isinstance(response, str):
+                return response
+            reply = self._parse_reply(origin, request, *response)
         # A size proves nothing. Only the node's own signature shows that its store lacks records.
-        wanted = [origin] if request is None or reply.problem == _REFUSED else []
-        if self._is_first:
-            wanted += [log.origin for log in self._core.log.logs[-2:-1]]
-        for log_origin in wanted:
+        origins_to_fetch = [origin] if request is None or reply.problem == _INCONSISTENT_LOG_MESSAGE else []
+        if self._is_first_request:
+            origins_to_fetch += [log.origin for log in self._core.log.logs[-2:-1]]
+        for log_origin in origins_to_fetch:
             path = f"{sha256(log_origin.encode()).hex()}/checkpoint"
-            answer = await self._call_endpoint(self._monitor, path, None, deadline)
-            if isinstance(answer, str):
-                return answer if request is None else reply
-            if answer[0] == HTTPStatus.OK:
-                reply = replace(reply, held=(*reply.held, answer[1]))
-        self._is_first = False
+            response = await self._call_endpoint(self._monitor, path, None, deadline)
+            if isinstance(response, str):
+                return response if request is None else reply
+            if response[0] == HTTPStatus.OK:
+                reply = replace(reply, stored_notes=(*reply.stored_notes, response[1]))
+        self._is_first_request = False
         return reply
 
     def _parse_reply(
@@ -89,11 +89,11 @@ class OutsideWitness:
             return WitnessReply([self._key], body)
         if status in (HTTPStatus.CONFLICT, HTTPStatus.UNPROCESSABLE_ENTITY):
             # Some witnesses answer 409 without a size if they hold another root.
-            size = int(body) if status == HTTPStatus.CONFLICT and _SIZE.fullmatch(body) else request.old
-            is_behind = request.old != size <= parse_checkpoint(parse_note(request.note)).size
-            return WitnessReply(size=size, problem="" if is_behind else _REFUSED)
+            size = int(body) if status == HTTPStatus.CONFLICT and _SIZE.fullmatch(body) else request.old_size
+            is_behind = request.old_size != size <= parse_checkpoint(parse_note(request.note)).size
+            return WitnessReply(size=size, problem="" if is_behind else _INCONSISTENT_LOG_MESSAGE)
         if status in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
-            key = Verifier(origin, SIGNS, self._core.identity.author.signer.public_key)
+            key = Verifier(origin, SIGNATURE_KEY_TYPE, self._core.identity.signing_identity.signer.public_key)
             return WitnessReply(
                 problem=(
                     f"the witness does not recognize this log (status {status}). Check its URL, and ask its"
@@ -103,41 +103,41 @@ class OutsideWitness:
         return WitnessReply(problem=f"the witness returned status {status}. Check its URL")
 
     async def _call_endpoint(
-        self, prefix: str, path: str, body: bytes | None, until: float
+        self, prefix: str, path: str, body: bytes | None, deadline: float
     ) -> tuple[int, bytes] | str:
         """The status and the body of an answer, or the reason why the witness gives none now."""
-        url, opened = urlsplit(prefix), list[socket.socket | None]()
+        url, sockets = urlsplit(prefix), list[socket.socket | None]()
         try:
             route = build_http_route(url._replace(path=f"{url.path.rstrip('/')}/{path}"), TIMEOUT_S)
         except ConfigError as exc:
             return str(exc)
         try:
-            with trio.move_on_at(until):
+            with trio.move_on_at(deadline):
                 return await trio.to_thread.run_sync(
-                    _send_http_request, route, body, opened, abandon_on_cancel=True, limiter=self._threads
+                    _send_http_request, route, body, sockets, abandon_on_cancel=True, limiter=self._threads
                 )
             return f"the request timed out{route}"
         finally:
-            shut_down_sockets(route.connection.sock, *opened)
+            shut_down_sockets(route.connection.sock, *sockets)
 
 
 def _send_http_request(
-    route: HttpRoute, body: bytes | None, opened: list[socket.socket | None]
+    route: HttpRoute, body: bytes | None, sockets: list[socket.socket | None]
 ) -> tuple[int, bytes] | str:
     """Runs in a thread. `opened` gets the socket, because a connection forgets it while the last answer is read."""
     connection, headers = route.connection, {"User-Agent": f"comity/{__version__}", **route.headers}
     try:
         connection.connect()
-        opened.append(connection.sock)
+        sockets.append(connection.sock)
         trio.from_thread.check_cancelled()
         connection.request("GET" if body is None else "POST", route.target, body, headers)
-        with connection.getresponse() as answer:
+        with connection.getresponse() as response:
             if (
-                answer.status == HTTPStatus.TOO_MANY_REQUESTS
-                or answer.status >= HTTPStatus.INTERNAL_SERVER_ERROR
+                response.status == HTTPStatus.TOO_MANY_REQUESTS
+                or response.status >= HTTPStatus.INTERNAL_SERVER_ERROR
             ):
-                return f"the witness is overloaded or had an internal error (status {answer.status}){route}"
-            return answer.status, answer.read(NOTE_BYTES_MAX)
+                return f"the witness is overloaded or had an internal error (status {response.status}){route}"
+            return response.status, response.read(NOTE_BYTES_MAX)
     except (OSError, http.client.HTTPException, ValueError) as exc:
         return f"the witness is unreachable{route}: {getattr(exc, 'strerror', None) or type(exc).__name__}"
     finally:

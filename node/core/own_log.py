@@ -42,7 +42,7 @@ log = structlog.get_logger("comity.node")
 
 SIGN_EVERY_S: Final = 60
 """Seconds between two checkpoints, except for a report and a stop. Each costs every witness a write to its disk."""
-KEPT_FOR_RECORDS: Final = 64
+HOURLY_CHECKPOINT_RECORDS_MIN: Final = 64
 """New records for which a checkpoint of each hour stays. With fewer, one of each day stays."""
 
 
@@ -59,7 +59,7 @@ class WitnessReply:
 
     keys: Sequence[Verifier] = ()
     lines: bytes = b""
-    held: Sequence[bytes] = ()
+    stored_notes: Sequence[bytes] = ()
     size: int | None = None
     problem: str = ""
 
@@ -75,20 +75,23 @@ class NodeLog:
 
     def __init__(self, identity: NodeIdentity, store: Store, clock: Clock) -> None:
         self._identity, self._store, self._clock = identity, store, clock
-        self._author, self._coalition = identity.author, identity.author.coalition or b""
+        self._signing_identity, self._coalition = (
+            identity.signing_identity,
+            identity.signing_identity.coalition or b"",
+        )
         self.logs = store.find_all(LogRow, self._coalition)
         self.problems: dict[str, str] = {}
         self.witnesses: Callable[[], dict[str, str]] = dict
         """Returns all witnesses, each with its problem or an empty text. `WitnessTask` sets it."""
-        self._sizes: dict[str, int] = {}
+        self._witness_sizes: dict[str, int] = {}
         self._signed_at: float | None = None
-        self._whole_at = 0
+        self._up_to_date_at = 0
         """When the newest checkpoint was last seen to have all leaves. The monotonic clock would miss a suspension."""
 
     @property
     def origin(self) -> str:
         """The name of the log that this node's key signs; empty if it has begun none."""
-        is_own = self.logs and self.logs[-1].key == self._author.signer.key_id
+        is_own = self.logs and self.logs[-1].key == self._signing_identity.signer.key_id
         return self.logs[-1].origin if is_own else ""
 
     @property
@@ -100,9 +103,9 @@ class NodeLog:
         """Whether this node has signed a checkpoint that its store does not lead to. It then signs nothing more."""
         return bool(self.origin and self.logs[-1].ahead)
 
-    def update_certificate(self, author: SigningIdentity) -> None:
+    def update_certificate(self, identity: SigningIdentity) -> None:
         """Go on with the same key, under a new certificate."""
-        self._author = author
+        self._signing_identity = identity
 
     def get_latest_checkpoint(self) -> CheckpointRow | None:
         return next(iter(self._store.find_all(CheckpointRow, self.origin, last=1)), None)
@@ -131,31 +134,40 @@ class NodeLog:
         """
         if self.origin:
             self.check_notes_against_store(
-                [kept.note] if (kept := self.get_latest_checkpoint()) is not None else [], certificates
+                [stored.note] if (stored := self.get_latest_checkpoint()) is not None else [], certificates
             )
             return
-        store, now, author = self._store, self._clock.now(), self._author
+        store, now, identity = self._store, self._clock.now(), self._signing_identity
         if len(list_control_records(store, "log_begins")) > len(self.logs):
             raise StoreError(
                 "The store was modified and is missing a log that this node started. Restore the node from"
                 " a backup."
             )
         origin = build_log_origin(
-            author.member, self._coalition, author.signer.public_key, now if is_lost else 0
+            identity.member, self._coalition, identity.signer.public_key, now if is_lost else 0
         )
-        facts: dict[str, Parameter] = {"log": origin, "cause": "lost" if is_lost else "start"}
+        parameters: dict[str, Parameter] = {"log": origin, "cause": "lost" if is_lost else "start"}
         before, first = (self.logs[-1], store.count_leaves()) if self.logs else (None, 0)
         with store.open_batch(durable=True):
             if before is not None:
                 root = LogTree(store, before.first).compute_root(0, self.size)
-                facts |= {"cause": "key", "previous": before.origin, "size": self.size, "root": root.hex()}
+                parameters |= {
+                    "cause": "key",
+                    "previous": before.origin,
+                    "size": self.size,
+                    "root": root.hex(),
+                }
             elif store.count_leaves():
                 # The epochs are enough: a node whose steps all ran in audit mode has signed no decision.
-                facts |= {"cause": "upgrade", "pruned": store.read_prune_cutoff(), "copied": store.copied_at}
+                parameters |= {
+                    "cause": "upgrade",
+                    "pruned": store.read_prune_cutoff(),
+                    "copied": store.copied_at,
+                }
             if restored is not None:
-                facts |= {"backup": restored[0], "restored": restored[1]}
-            store.save(LogRow(self._coalition, first, origin, author.signer.key_id, b""))
-            write_control_record(store, author, now, "log_begins", facts)
+                parameters |= {"backup": restored[0], "restored": restored[1]}
+            store.save(LogRow(self._coalition, first, origin, identity.signer.key_id, b""))
+            write_control_record(store, identity, now, "log_begins", parameters)
             self.logs = store.find_all(LogRow, self._coalition)
             self.check_notes_against_store([before.ahead] if before is not None else [], certificates)
             # The first root over the records of an earlier release takes seconds, which no decision should wait for.
@@ -180,12 +192,12 @@ class NodeLog:
             self._clock.now(),
         )
         if before is not None and before.size >= size:
-            self._whole_at = now
+            self._up_to_date_at = now
             return False
         if not at_once and self._signed_at is not None and moment < self._signed_at + SIGN_EVERY_S:
             return False
         with self._store.open_batch(durable=True):
-            signer, root = self._author.signer, self._get_merkle_tree().compute_root(0, size)
+            signer, root = self._signing_identity.signer, self._get_merkle_tree().compute_root(0, size)
             self._signed_at = moment
             if not root:
                 log.error("log_damaged", log=self.origin)
@@ -196,15 +208,15 @@ class NodeLog:
             )
             self._prune_last_checkpoint()
             self._store.save(CheckpointRow(self.origin, size, now, 0, note.with_signatures(dated).to_bytes()))
-        self._whole_at = now
+        self._up_to_date_at = now
         return True
 
     def _prune_last_checkpoint(self) -> None:
         """Before a new checkpoint, drop the last if it is close to the one before, unless only it is witnessed."""
-        if len(kept := self._store.find_all(CheckpointRow, self.origin, last=2)) <= 1:
+        if len(stored := self._store.find_all(CheckpointRow, self.origin, last=2)) <= 1:
             return
-        earlier, last = kept
-        spacing = HOUR_S if last.size - earlier.size >= KEPT_FOR_RECORDS else DAY_S
+        earlier, last = stored
+        spacing = HOUR_S if last.size - earlier.size >= HOURLY_CHECKPOINT_RECORDS_MIN else DAY_S
         if abs(last.at - earlier.at) < spacing and (earlier.witnesses or not last.witnesses):
             self._store.delete(CheckpointRow, last.origin, last.size)
 
@@ -212,21 +224,21 @@ class NodeLog:
 
     def needs_cosignature(self, witness: str) -> bool:
         """Whether a witness has not cosigned the newest checkpoint."""
-        newest, known = (
+        newest, cosigned = (
             self.get_latest_checkpoint(),
             self._store.find(WitnessCosignatureRow, self.origin, witness),
         )
-        return newest is not None and (known is None or known.size != newest.size)
+        return newest is not None and (cosigned is None or cosigned.size != newest.size)
 
     def build_cosign_request(self, witness: str) -> tuple[AddCheckpointRequest, bytes] | None:
         """The request to cosign the newest checkpoint, and the root at its old size. None if the store lacks a part."""
-        newest, known = (
+        newest, cosigned = (
             self.get_latest_checkpoint(),
             self._store.find(WitnessCosignatureRow, self.origin, witness),
         )
         if newest is None or (note := _try_parse_note(newest.note)) is None:
             return None
-        old = self._sizes.get(witness, known.size if known is not None else 0)
+        old = self._witness_sizes.get(witness, cosigned.size if cosigned is not None else 0)
         old, hash_of = old if 0 <= old <= newest.size else 0, self._get_merkle_tree().compute_root
         proof = tuple(build_consistency_proof(old, newest.size, hash_of))
         request = AddCheckpointRequest(old, proof, SignedNote(note.text, note.lines[:1]).to_bytes())
@@ -240,22 +252,26 @@ class NodeLog:
         certificates: Sequence[NodeCertificate],
     ) -> bool:
         """Take the reply of a witness. Returns whether to ask again, because it knows another size."""
-        held = (signed.checkpoint for signed in self.check_notes_against_store(reply.held, certificates))
-        size = next((other.size for other in held if other.origin == self.origin), reply.size)
+        witness_checkpoints = (
+            signed.checkpoint for signed in self.check_notes_against_store(reply.stored_notes, certificates)
+        )
+        size = next((other.size for other in witness_checkpoints if other.origin == self.origin), reply.size)
         sent = verify_checkpoint(request.note, certificates) if request is not None else None
         if request is None or sent is None:
             self.problems.pop(witness, None)
             return False
         if not reply.lines:
-            self._sizes[witness] = request.old if size is None else size
+            self._witness_sizes[witness] = request.old_size if size is None else size
             is_ahead = size is not None and size > sent.checkpoint.size
-            ahead = (
+            ahead_message = (
                 f"the witness reports {size} records, which is more than this node's latest checkpoint"
                 " contains"
             )
-            self.problems[witness] = ahead if is_ahead else reply.problem or "the witness did not cosign"
-            return size not in (None, request.old) and not is_ahead
-        self._sizes[witness] = sent.checkpoint.size
+            self.problems[witness] = (
+                ahead_message if is_ahead else reply.problem or "the witness did not cosign"
+            )
+            return size not in (None, request.old_size) and not is_ahead
+        self._witness_sizes[witness] = sent.checkpoint.size
         self.problems.pop(witness, None)
         if problem := self._store_cosignature(witness, sent, reply):
             self.problems[witness] = problem
@@ -263,9 +279,9 @@ class NodeLog:
 
     def _store_cosignature(self, witness: str, sent: SignedCheckpoint, reply: WitnessReply) -> str:
         """Store a cosignature. Returns why it does not count, if it does not."""
-        whole, size = _try_parse_note(sent.note.to_bytes() + reply.lines), sent.checkpoint.size
+        full_note, size = _try_parse_note(sent.note.to_bytes() + reply.lines), sent.checkpoint.size
         # An empty line in the answer would make more of the note its text.
-        note = SignedNote(sent.note.text, whole.lines if whole is not None else ())
+        note = SignedNote(sent.note.text, full_note.lines if full_note is not None else ())
         valid = [(key, *dated) for key in reply.keys if (dated := note.find_valid_cosignature(key))]
         if not valid:
             return "the response does not contain a valid cosignature from the witness's key"
@@ -274,16 +290,18 @@ class NodeLog:
             return f"the witness's clock is more than {COSIGNED_AHEAD_S} seconds ahead of this node's"
         if at < self._clock.now() - COSIGNED_WITHIN_S:
             return f"the witness's clock is more than {COSIGNED_WITHIN_S} seconds behind this node's"
-        if size < self.size and self._clock.now() >= self._whole_at + 2 * SIGN_EVERY_S:
+        if size < self.size and self._clock.now() >= self._up_to_date_at + 2 * SIGN_EVERY_S:
             # A new time on an old checkpoint would make the records after it look late. The next checkpoint has them.
             return ""
         with self._store.open_batch():
             cosigned = sent.note.with_signatures(line).to_bytes()
             self._store.save(WitnessCosignatureRow(self.origin, witness, str(key), size, at, cosigned))
-            kept = self._store.find(CheckpointRow, self.origin, size)
-            if kept is not None and (whole := _try_parse_note(kept.note)) is not None:
-                whole = whole.with_signatures(line)
-                self._store.save(replace(kept, witnesses=len(whole.lines) - 2, note=whole.to_bytes()))
+            stored = self._store.find(CheckpointRow, self.origin, size)
+            if stored is not None and (full_note := _try_parse_note(stored.note)) is not None:
+                full_note = full_note.with_signatures(line)
+                self._store.save(
+                    replace(stored, witnesses=len(full_note.lines) - 2, note=full_note.to_bytes())
+                )
         return ""
 
     def check_notes_against_store(
@@ -295,12 +313,17 @@ class NodeLog:
         """
         signed = filter(None, (verify_checkpoint(note, certificates) for note in dict.fromkeys(notes)))
         own = [note for note in signed if is_origin_in_coalition(note.checkpoint.origin, self._coalition)]
-        keys, present = [certificate.key for certificate in certificates], self._author.signer.public_key
+        keys, current_key = (
+            [certificate.key for certificate in certificates],
+            self._signing_identity.signer.public_key,
+        )
         for signed_note in own:
             if not self.origin or self.is_disk_reverted or self._is_consistent_with(signed_note.checkpoint):
                 continue
             origin, key = signed_note.checkpoint.origin, signed_note.certificate.key
-            is_earlier_log = origin < self.origin if key == present else present in keys[keys.index(key) :]
+            is_earlier_log = (
+                origin < self.origin if key == current_key else current_key in keys[keys.index(key) :]
+            )
             if is_earlier_log:
                 # The node signs nothing while the log of another coalition is set back.
                 with suppress(RequestRefusedError):
@@ -326,20 +349,24 @@ class NodeLog:
         return 0, 0
 
     def _is_consistent_with(self, checkpoint: Checkpoint) -> bool:
-        first, held = self._get_leaf_range(checkpoint.origin)
+        first, leaf_count = self._get_leaf_range(checkpoint.origin)
         return (
-            checkpoint.size <= held
+            checkpoint.size <= leaf_count
             and LogTree(self._store, first).compute_root(0, checkpoint.size) == checkpoint.root
         )
 
     def _report_lost_records(self, checkpoint: Checkpoint) -> None:
         origin, size = checkpoint.origin, checkpoint.size
-        noted = (control.parameters for control in list_control_records(self._store, "records_lost"))
-        if not any(other.get("log") == origin and int(other.get("signed", 0)) >= size for other in noted):
+        reported_losses = (
+            control.parameters for control in list_control_records(self._store, "records_lost")
+        )
+        if not any(
+            other.get("log") == origin and int(other.get("signed", 0)) >= size for other in reported_losses
+        ):
             log.warning("records_lost", log=origin, signed=size)
             loss: dict[str, Parameter] = {"log": origin, "signed": size, "root": checkpoint.root.hex()}
             loss["held"] = self._get_leaf_range(origin)[1]
-            write_control_record(self._store, self._author, self._clock.now(), "records_lost", loss)
+            write_control_record(self._store, self._signing_identity, self._clock.now(), "records_lost", loss)
 
 
 def _try_parse_note(data: bytes) -> SignedNote | None:

@@ -21,7 +21,7 @@ from comity.attestation.evaluation.tally import (
 )
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.tracked_intent import (
-    UNDECIDED,
+    UNDECIDED_STATUSES,
     IntentStatus,
     TrackedIntent,
     compute_retry_backoff,
@@ -40,7 +40,7 @@ from comity.protocol.serialization.verified import (
     is_decision,
 )
 
-UNDER_WAY_MAX: Final = 1_000_000
+UNDECIDED_INTENTS_MAX: Final = 1_000_000
 """Undecided intents that a process resumes. The earlier process had all of them in memory, too."""
 
 
@@ -60,47 +60,51 @@ class PastIntent:
 
 
 def load_undecided_intents(
-    store: Store, holdings: RecordSet, author: SigningIdentity
+    store: Store, record_set: RecordSet, identity: SigningIdentity
 ) -> Iterator[PastIntent]:
     """This node's undecided intents from earlier processes, the last updated first.
 
     If the store is a copy, intents from before the copy are not resumed. The node with the other store may have
     finished them, and a slot is filled only once. These intents expire. A caller that still wants the work asks again.
     """
-    for row in store.list_intents(status=UNDECIDED, limit=UNDER_WAY_MAX):
-        intent = holdings.get(row.intent, Intent)
+    for row in store.list_intents(status=UNDECIDED_STATUSES, limit=UNDECIDED_INTENTS_MAX):
+        intent = record_set.get(row.intent, Intent)
         if intent is None:
             continue
         if intent.header.at > store.copied_at:
-            yield _load_intent(row, intent, store, holdings, author)
+            yield _load_intent(row, intent, store, record_set, identity)
         else:
             store.save_intent(replace(row, status="expired"))
 
 
 def load_finished_intent(
-    store: Store, holdings: RecordSet, author: SigningIdentity, intent_id: bytes
+    store: Store, record_set: RecordSet, identity: SigningIdentity, intent_id: bytes
 ) -> TrackedIntent | None:
     """A finished intent of this node, in its last state; None if there is no such intent."""
     row = store.get_intent(intent_id)
-    intent = holdings.get(intent_id, Intent) if row is not None and row.status not in UNDECIDED else None
+    intent = (
+        record_set.get(intent_id, Intent)
+        if row is not None and row.status not in UNDECIDED_STATUSES
+        else None
+    )
     if row is None or intent is None or intent.header.at <= store.copied_at:
         return None
-    past = _load_intent(row, intent, store, holdings, author)
-    asked = past.vote_requests
+    past = _load_intent(row, intent, store, record_set, identity)
+    vote_requests = past.vote_requests
     tracked = TrackedIntent(
         intent=intent,
         offered=past.offered,
-        after=max(asked, default=0),
+        after=max(vote_requests, default=0),
         together=past.state.together,
-        standing=cast(IntentStatus, row.status),
-        asks=len(asked),
-        backoff=compute_retry_backoff(len(asked)),
+        status=cast(IntentStatus, row.status),
+        request_count=len(vote_requests),
+        backoff=compute_retry_backoff(len(vote_requests)),
         declined=past.state.declined,
     )
     if row.status not in ("permitted", "refused"):
-        tracked.ask = asked.get(tracked.after)
-        tracked.votes = _load_valid_votes(tracked, store, holdings)
-        tracked.causes, tracked.needs = _find_undecided_reasons(tracked, holdings)
+        tracked.ask = vote_requests.get(tracked.after)
+        tracked.votes = _load_valid_votes(tracked, store, record_set)
+        tracked.causes, tracked.needs = _find_undecided_reasons(tracked, record_set)
         return tracked
     decisions = filter(is_decision, past.own)
     decision = max(decisions, key=lambda record: (record.body.t, record.header.at, record.id), default=None)
@@ -110,61 +114,78 @@ def load_finished_intent(
         tracked.permit = decision
     else:
         tracked.refusal = decision.as_type(Refusal)
-    tracked.ask = asked.get(decision.body.t)
-    carrying = holdings.get_all(decision.body.votes, Vote)
-    tracked.votes = _load_valid_votes(tracked, store, holdings) | {vote.member: vote for vote in carrying}
+    tracked.ask = vote_requests.get(decision.body.t)
+    deciding_votes = record_set.get_all(decision.body.votes, Vote)
+    tracked.votes = _load_valid_votes(tracked, store, record_set) | {
+        vote.member: vote for vote in deciding_votes
+    }
     tracked.causes = merge_reasons(
-        *(judged.outcome.causes for vote in carrying for judged in vote.body.judgements)
+        *(evaluation.outcome.causes for vote in deciding_votes for evaluation in vote.body.judgements)
     )
     return tracked
 
 
-def _load_valid_votes(tracked: TrackedIntent, store: Store, holdings: RecordSet) -> dict[str, VoteRecord]:
+def _load_valid_votes(tracked: TrackedIntent, store: Store, record_set: RecordSet) -> dict[str, VoteRecord]:
     """The valid votes on the last ask, by member."""
-    ask, intent = tracked.ask, tracked.intent
-    epoch = holdings.epochs.get(ask.body.epochs[0].epoch) if ask is not None else None
-    if ask is None or epoch is None:
+    vote_request, intent = tracked.ask, tracked.intent
+    epoch = record_set.epochs.get(vote_request.body.epochs[0].epoch) if vote_request is not None else None
+    if vote_request is None or epoch is None:
         return {}
     votes = find_subject_records_per_member(store, intent.id, epoch.members, "vote")
     # Only votes that name the ask are verified, because members may have written many votes.
-    named = (vote.id for vote in votes if vote.body_bytes is not None and ask.id in vote.body_bytes)
-    held = holdings.get_all(named, Vote)
-    return {vote.member: vote for vote in select_countable_votes(held, ask, intent, epoch)}
+    vote_ids = (
+        vote.id for vote in votes if vote.body_bytes is not None and vote_request.id in vote.body_bytes
+    )
+    verified_votes = record_set.get_all(vote_ids, Vote)
+    return {vote.member: vote for vote in select_countable_votes(verified_votes, vote_request, intent, epoch)}
 
 
 def _find_undecided_reasons(
-    tracked: TrackedIntent, holdings: RecordSet
+    tracked: TrackedIntent, record_set: RecordSet
 ) -> tuple[tuple[Cause, ...], tuple[Need, ...]]:
     """The causes and needs that left an intent undecided at its last ask."""
-    ask, votes = tracked.ask, tuple(tracked.votes.values())
-    if ask is None or not votes:
+    vote_request, votes = tracked.ask, tuple(tracked.votes.values())
+    if vote_request is None or not votes:
         return (), ()
-    result = tally_votes(votes, ask, tracked.intent, holdings.epochs[ask.body.epochs[0].epoch])
+    result = tally_votes(
+        votes, vote_request, tracked.intent, record_set.epochs[vote_request.body.epochs[0].epoch]
+    )
     return (result.causes, result.needs) if isinstance(result, UndecidedTally) else ((), ())
 
 
 def _load_intent(
-    row: IntentRow, intent: VerifiedRecord[Intent], store: Store, holdings: RecordSet, author: SigningIdentity
+    row: IntentRow,
+    intent: VerifiedRecord[Intent],
+    store: Store,
+    record_set: RecordSet,
+    identity: SigningIdentity,
 ) -> PastIntent:
-    stored = store.find_by_subject(row.intent, member=author.member, execution=True)
-    about = [record for signed in stored if (record := holdings.get(signed.id)) is not None]
+    stored = store.find_by_subject(row.intent, member=identity.member, execution=True)
+    related = [record for signed in stored if (record := record_set.get(signed.id)) is not None]
     state = decode_intent_state(row.state)
-    ticket = holdings.get(state.ticket) if state.ticket else None
-    evidence = [record for record in about if record.header.kind == "attestation"]
+    ticket = record_set.get(state.ticket) if state.ticket else None
+    evidence = [record for record in related if record.header.kind == "attestation"]
     return PastIntent(
         intent=intent,
         offered=(
             *sorted(evidence, key=lambda record: record.header.at)[-1:],
             *((ticket,) if ticket is not None else ()),
         ),
-        own=tuple(record for record in about if _is_signed_by_this_node(record, holdings, author)),
+        own=tuple(record for record in related if _is_signed_by_this_node(record, record_set, identity)),
         state=state,
     )
 
 
-def _is_signed_by_this_node(record: AnyRecord, holdings: RecordSet, author: SigningIdentity) -> bool:
+def _is_signed_by_this_node(record: AnyRecord, record_set: RecordSet, identity: SigningIdentity) -> bool:
     """Whether this node wrote a record, with its current key or with an earlier one."""
-    if record.header.key == author.signer.key_id:
+    if record.header.key == identity.signer.key_id:
         return True
-    now, then = (holdings.get(named, NodeCertificate) for named in (author.authority, record.authority))
-    return now is not None and then is not None and now.body.node == then.body.node
+    current, signing_certificate = (
+        record_set.get(certificate_id, NodeCertificate)
+        for certificate_id in (identity.authority, record.authority)
+    )
+    return (
+        current is not None
+        and signing_certificate is not None
+        and current.body.node == signing_certificate.body.node
+    )

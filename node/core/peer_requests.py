@@ -30,7 +30,7 @@ from comity.node.core.voucher_state import send_missing_vouchers
 from comity.node.store.head_names import build_head_name
 from comity.protocol.bodies.execution import MaterializationRecord, VoteRequest
 from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW
-from comity.protocol.decision_inputs.execution_modes import APART
+from comity.protocol.decision_inputs.execution_modes import ISOLATED_ENVIRONMENTS
 from comity.protocol.decision_inputs.extracts import SqlStatement
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import (
@@ -60,12 +60,12 @@ from comity.protocol.exchange.frames import (
     decode_request,
     encode_frame,
 )
-from comity.protocol.limits import PAGE_BYTES_MAX, PAGE_RECORDS_MAX, VOTED_MAX
+from comity.protocol.limits import PAGE_BYTES_MAX, PAGE_RECORDS_MAX, REPORTED_VOTES_MAX
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from comity.protocol.serialization.identifiers import PRODUCTION, get_member_id
 
-AT_ONCE_MAX: Final = 256
+UNBATCHED_RECORDS_MAX: Final = 256
 """Records of an ask that are admitted at once. If there are more, they are admitted a few at a time."""
 _COUNT_BYTES: Final = 4
 """Bytes of the number of epochs that a former member has read."""
@@ -99,12 +99,12 @@ def handle_peer_request(
             if not isinstance(request, FeedFrame):
                 return encode_frame(ProblemFrame(code="member_left"))
             return encode_frame(_build_epochs_page(core, request))
-        answer = _dispatch_request(core, request, peer, admitted=admitted)
+        response = _dispatch_request(core, request, peer, admitted=admitted)
     except DecodeError as exc:
-        answer = ProblemFrame(code="frame_wrong", detail=str(exc)[:200])
+        response = ProblemFrame(code="frame_wrong", detail=str(exc)[:200])
     except RequestRefusedError as exc:
-        answer = DeclineFrame(code=exc.code)
-    return answer if isinstance(answer, RequestWithRecords | SiteQueryFrame) else encode_frame(answer)
+        response = DeclineFrame(code=exc.code)
+    return response if isinstance(response, RequestWithRecords | SiteQueryFrame) else encode_frame(response)
 
 
 def _dispatch_request(  # noqa: PLR0912  # one case for each request
@@ -162,18 +162,18 @@ def _build_lost_records_frame(core: CoalitionCore, peer: str, lost: HistoryCurso
 def _handle_vote_request(
     core: CoalitionCore, request: VoteRequestFrame, peer: str, *, admitted: bool
 ) -> PeerResponse | RequestWithRecords:
-    ask = decode_record(request.ask)
+    vote_request = decode_record(request.ask)
     attached = tuple(decode_record(data) for data in request.records)
-    if not admitted and (len(attached) > AT_ONCE_MAX or are_slow_to_admit(attached)):
+    if not admitted and (len(attached) > UNBATCHED_RECORDS_MAX or are_slow_to_admit(attached)):
         return RequestWithRecords(request.records, None)
-    if core.restored.read() and _depends_on_suspended_approval(core, ask, attached):
+    if core.restore_state.read_restores() and _depends_on_suspended_approval(core, vote_request, attached):
         return DeclineFrame(code="restore_unconfirmed")
-    answer = core.evaluate_vote_request(VoteRequestArrived(ask, attached, peer))
-    if not isinstance(answer, SignedRecord):
-        return answer
-    send_missing_code_statements(core, answer, attached)
-    send_missing_vouchers(core, answer, attached)
-    return VoteFrame(vote=answer.to_bytes())
+    response = core.evaluate_vote_request(VoteRequestArrived(vote_request, attached, peer))
+    if not isinstance(response, SignedRecord):
+        return response
+    send_missing_code_statements(core, response, attached)
+    send_missing_vouchers(core, response, attached)
+    return VoteFrame(vote=response.to_bytes())
 
 
 def _handle_voucher_request(core: CoalitionCore, request: VoucherRequestFrame) -> PeerResponse:
@@ -184,28 +184,31 @@ def _handle_voucher_request(core: CoalitionCore, request: VoucherRequestFrame) -
 
 
 def _depends_on_suspended_approval(
-    core: CoalitionCore, ask: SignedRecord, attached: Iterable[SignedRecord]
+    core: CoalitionCore, vote_request: SignedRecord, attached: Iterable[SignedRecord]
 ) -> bool:
     """Whether an ask names an approval that may have been made with a revoked key. The backup lacks such news."""
-    body = decode_body(ask)
-    named = frozenset(body.relied if isinstance(body, VoteRequest) else ())
-    at_hand = (*(record for record in attached if record.id in named), *core.store.get(named))
-    return has_approval_set_aside(at_hand, core.holdings)
+    body = decode_body(vote_request)
+    dependency_ids = frozenset(body.relied if isinstance(body, VoteRequest) else ())
+    dependencies = (
+        *(record for record in attached if record.id in dependency_ids),
+        *core.store.get(dependency_ids),
+    )
+    return has_approval_set_aside(dependencies, core.record_set)
 
 
 def _build_governance_page(core: CoalitionCore, request: FeedFrame) -> PageFrame:
     store = core.store
-    same = request.incarnation == store.incarnation
-    after = request.after if same else 0
+    is_same_incarnation = request.incarnation == store.incarnation
+    after = request.after if is_same_incarnation else 0
     page = store.read_feed_page(core.coalition, after, records_max=PAGE_RECORDS_MAX, bytes_max=PAGE_BYTES_MAX)
-    if same and after > page.end:
+    if is_same_incarnation and after > page.end:
         page = store.read_feed_page(core.coalition, 0, records_max=PAGE_RECORDS_MAX, bytes_max=PAGE_BYTES_MAX)
     more = page.next < page.end
     epochs = [record for record in page.records if record.header.kind == "epoch"]
     # An epoch travels with the commits that chose it, because they may be on another page.
-    chosen_by = {state.id: state.commits for state in core.holdings.chain} if epochs else {}
-    chain = [record for epoch in epochs for record in (*chosen_by.get(epoch.id, ()), epoch)]
-    chain += [] if more else [draft.record for draft in core.choosing.drafts]
+    commits_by_epoch = {state.id: state.commits for state in core.record_set.chain} if epochs else {}
+    chain = [record for epoch in epochs for record in (*commits_by_epoch.get(epoch.id, ()), epoch)]
+    chain += [] if more else [draft.record for draft in core.epoch_chooser.drafts]
     return PageFrame(
         incarnation=store.incarnation,
         position=page.next,
@@ -221,22 +224,24 @@ def _build_epochs_page(core: CoalitionCore, request: FeedFrame) -> PageFrame:
     The position stays at the beginning, so the peer misses nothing if it becomes a member again. The number of epochs
     that the peer has read stands behind the incarnation, because peers of every release send that back unchanged.
     """
-    own, states = core.store.incarnation, tuple(core.holdings.epochs.values())
-    count = request.incarnation[len(own) :] if request.incarnation.startswith(own) else b""
+    incarnation, states = core.store.incarnation, tuple(core.record_set.epochs.values())
+    count = request.incarnation[len(incarnation) :] if request.incarnation.startswith(incarnation) else b""
     first = min(int.from_bytes(count), len(states))
     page: list[bytes] = []
-    following, size = first, 0
+    next_index, size = first, 0
     for state in states[first:]:
         records = [record.to_bytes() for record in (*state.commits, state.verified.record)]
         size += sum(map(len, records))
         if page and size > PAGE_BYTES_MAX:
             break
         page += records
-        following += 1
-    more = following < len(states)
+        next_index += 1
+    more = next_index < len(states)
     # The last page comes again, in case the peer could not take all of its epochs yet.
-    read = following if more else first
-    return PageFrame(own + read.to_bytes(_COUNT_BYTES), position=0, epochs=tuple(page), more=more)
+    read_count = next_index if more else first
+    return PageFrame(
+        incarnation + read_count.to_bytes(_COUNT_BYTES), position=0, epochs=tuple(page), more=more
+    )
 
 
 def _build_records_frame(core: CoalitionCore, records: Iterable[SignedRecord]) -> RecordsFrame:
@@ -262,26 +267,29 @@ def collect_head_records(
     If the actuation was rolled back, the version that counts in its place is included. For a preview, the preview's own
     version is included, too. Under `each_version`, so are the versions back to the one that each member got last.
     """
-    names = {asset} if realm in APART else {asset, build_head_name(asset, realm)}
-    wanted: set[bytes] = set()
+    names = {asset} if realm in ISOLATED_ENVIRONMENTS else {asset, build_head_name(asset, realm)}
+    version_ids: set[bytes] = set()
     for head in (
         h for name in names for h in core.store.list_heads(name, partition, coalition=core.coalition)
     ):
-        stands = resolve_effective_head(core.holdings, head)
-        wanted |= {head.actuation, stands.actuation if stands is not None else head.actuation}
-    records = {r.id: r for i in sorted(wanted) for r in collect_verification_records(core.holdings, i)}
-    has_waiting = any(uses_per_version_approval(holder.holdings) for holder in core.coalitions)
-    for version in core.holdings.get_all(wanted if has_waiting else (), MaterializationRecord):
-        records |= {
-            record.id: record.record for record in iter_pending_approval_evidence(core.holdings, version)
+        effective_head = resolve_effective_head(core.record_set, head)
+        version_ids |= {
+            head.actuation,
+            effective_head.actuation if effective_head is not None else head.actuation,
         }
-        for member in core.holdings.epoch.members:
-            versions = list_versions_since_last_copy(core.holdings, version, member)
+    records = {r.id: r for i in sorted(version_ids) for r in collect_verification_records(core.record_set, i)}
+    has_waiting = any(uses_per_version_approval(other_core.record_set) for other_core in core.coalitions)
+    for version in core.record_set.get_all(version_ids if has_waiting else (), MaterializationRecord):
+        records |= {
+            record.id: record.record for record in iter_pending_approval_evidence(core.record_set, version)
+        }
+        for member in core.record_set.epoch.members:
+            versions = list_versions_since_last_copy(core.record_set, version, member)
             if versions and (
-                copy := core.holdings.get(find_copy_record_id(core.holdings, versions[-1], member))
+                copy := core.record_set.get(find_copy_record_id(core.record_set, versions[-1], member))
             ):
                 records |= {record.id: record.record for record in (*versions, copy)}
-                records |= {r.id: r for r in collect_verification_records(core.holdings, versions[-1].id)}
+                records |= {r.id: r for r in collect_verification_records(core.record_set, versions[-1].id)}
     return [records[i] for i in sorted(records)]
 
 
@@ -292,26 +300,32 @@ def get_agent_sql_for_peer(core: CoalitionCore, intent: bytes) -> SqlStatement |
         return None
     body = tracked.intent.body
     request = requests.get(body.run.run)
-    is_asked = any(need.code in ("approval", CODE_REVIEW) for need in tracked.needs)
-    is_approved = any(record.header.outcome == "approved" for record in core.holdings.list_by_subject(intent))
+    needs_review = any(need.code in ("approval", CODE_REVIEW) for need in tracked.needs)
+    is_approved = any(
+        record.header.outcome == "approved" for record in core.record_set.list_by_subject(intent)
+    )
     known = {
         version.body.asset
-        for version in core.holdings.get_all(body.collect_input_ids(), MaterializationRecord)
+        for version in core.record_set.get_all(body.collect_input_ids(), MaterializationRecord)
     }
-    if request is None or not (is_asked or is_approved) or not known.issuperset(request.versions):
+    if request is None or not (needs_review or is_approved) or not known.issuperset(request.versions):
         return None
     return request.statement
 
 
-def _build_votes_frame(core: CoalitionCore, wanted: HistoryCursor) -> VoteHistoryFrame:
+def _build_votes_frame(core: CoalitionCore, time_range: HistoryCursor) -> VoteHistoryFrame:
     """The answer to a peer: the intents of some of this organization's votes."""
     votes = core.store.find_by_kind(
         "vote",
         coalition=core.coalition,
         member=core.identity.member,
-        since=wanted.since,
-        before=(wanted.at, wanted.before or b""),
-        limit=VOTED_MAX,
+        since=time_range.since,
+        before=(time_range.at, time_range.before or b""),
+        limit=REPORTED_VOTES_MAX,
     )
-    more = HistoryCursor(votes[-1].header.at, wanted.since, votes[-1].id) if len(votes) == VOTED_MAX else None
+    more = (
+        HistoryCursor(votes[-1].header.at, time_range.since, votes[-1].id)
+        if len(votes) == REPORTED_VOTES_MAX
+        else None
+    )
     return VoteHistoryFrame(tuple(vote.header.subject[0] for vote in votes if vote.header.subject), more)

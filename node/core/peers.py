@@ -30,19 +30,19 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 def get_expired_peers(core: CoalitionCore) -> dict[PeerName, int]:
     """The other members' nodes that are peers although their certificate has ended, each with its end."""
-    ended = list_expired_certificates(core.holdings, core.clock.now())
-    return {r.body.node: r.body.not_after for r in ended if r.member != core.identity.member}
+    expired = list_expired_certificates(core.record_set, core.clock.now())
+    return {r.body.node: r.body.not_after for r in expired if r.member != core.identity.member}
 
 
 def get_former_member_nodes(core: CoalitionCore) -> frozenset[PeerName]:
     """The nodes of organizations that have left the coalition and may not know it yet."""
-    return frozenset(r.body.node for r in list_former_member_certificates(core.holdings, core.clock.now()))
+    return frozenset(r.body.node for r in list_former_member_certificates(core.record_set, core.clock.now()))
 
 
 def build_peer_list(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) -> list[Peer]:
     """The other members' nodes, by their newest certificates, with the addresses that are known for them.
 
-    Nodes whose certificates have ended are among them (`Service.ended`), so that they can bring a new one.
+    Nodes whose certificates have ended are among them (`CoalitionService.expired_peers`), so that they can bring a new one.
 
     If a member certifies too many nodes, or a node with another member's transport key, no other member loses its
     connection.
@@ -52,20 +52,20 @@ def build_peer_list(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) 
     """
     now = core.clock.now()
     certificates = [
-        *list_valid_certificates(core.holdings, now),
-        *list_expired_certificates(core.holdings, now),
-        *list_former_member_certificates(core.holdings, now),
+        *list_valid_certificates(core.record_set, now),
+        *list_expired_certificates(core.record_set, now),
+        *list_former_member_certificates(core.record_set, now),
     ]
-    own = {r.body.transport_key for r in certificates if r.member == core.identity.member}
+    own_transport_keys = {r.body.transport_key for r in certificates if r.member == core.identity.member}
     nodes: dict[str, dict[str, VerifiedRecord[NodeCertificate]]] = {}
     for record in certificates:
-        of_member = nodes.setdefault(record.member, {})
-        if record.member != core.identity.member and len(of_member) < NODES_PER_MEMBER_MAX:
-            of_member.setdefault(record.body.node, record)
-    chosen = [record for of_member in nodes.values() for record in of_member.values()]
+        member_nodes = nodes.setdefault(record.member, {})
+        if record.member != core.identity.member and len(member_nodes) < NODES_PER_MEMBER_MAX:
+            member_nodes.setdefault(record.body.node, record)
+    chosen = [record for member_nodes in nodes.values() for record in member_nodes.values()]
     # If two nodes claim one transport key, the node with a certificate in force wins, then the one with a known
     # address, then the older certificate: a copied key was read in an earlier certificate. Members come first.
-    members = core.holdings.epoch.members
+    members = core.record_set.epoch.members
     chosen.sort(
         key=lambda r: (
             r.member not in members,
@@ -78,10 +78,10 @@ def build_peer_list(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) 
     peers: dict[bytes, Peer] = {}
     for record in chosen:
         body = record.body
-        if body.transport_key not in own:
-            in_force = record.member in members and now < body.not_after
+        if body.transport_key not in own_transport_keys:
+            is_valid = record.member in members and now < body.not_after
             usable = tuple(filter(_is_usable_address, addresses.get(body.node, ())))[:ADDRESSES_MAX]
-            peer = Peer(body.node, body.transport_key, usable, in_force)
+            peer = Peer(body.node, body.transport_key, usable, is_valid)
             peers.setdefault(body.transport_key, peer)
     return sorted(list(peers.values())[:PEERS_MAX], key=lambda peer: peer.name)
 
@@ -118,8 +118,8 @@ class PeerTracker:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._own: PeerName = ""
-        self._seen: dict[PeerName, PeerConnection] = {}
+        self._own_name: PeerName = ""
+        self._connections: dict[PeerName, PeerConnection] = {}
         self._transport: Transport | None = None
 
     def get_connections(self) -> Mapping[PeerName, PeerConnection]:
@@ -127,42 +127,42 @@ class PeerTracker:
 
         This node itself is among them only if another node uses its key.
         """
-        self._seen = {
-            name: self._add_route_details(name, connection) for name, connection in self._seen.items()
+        self._connections = {
+            name: self._add_route_details(name, connection) for name, connection in self._connections.items()
         }
-        peers = dict(self._seen)
+        peers = dict(self._connections)
         if self._transport is not None:
             for name, fault in self._transport.get_peer_faults().items():
                 peers[name] = replace(peers.get(name, PeerConnection(connected=False, since=0)), fault=fault)
             if self._transport.has_duplicate_key():
-                peers[self._own] = PeerConnection(
+                peers[self._own_name] = PeerConnection(
                     connected=True, since=0, fault=PeerFault(ConnectionFault.TWICE)
                 )
         return peers
 
-    async def watch(self, transport: Transport, own: PeerName) -> None:
+    async def watch(self, transport: Transport, own_name: PeerName) -> None:
         """Note every change until cancelled. `own` is the name of this node."""
-        self._transport, self._own = transport, own
+        self._transport, self._own_name = transport, own_name
         while True:
             async with transport.subscribe() as events:
                 # There was no event for nodes that disconnected before this subscription.
-                for name in self._seen.keys() - transport.get_connected_peers():
+                for name in self._connections.keys() - transport.get_connected_peers():
                     self._update_connection_state(name, up=False)
                 async for event in events:
                     self._update_connection_state(event.peer, up=event.up)
 
     def _update_connection_state(self, name: PeerName, *, up: bool) -> None:
-        known = self._seen.get(name)
+        known = self._connections.get(name)
         if known is None or known.connected != up:
             changed = replace(known or PeerConnection(up, 0), connected=up, since=self._clock.now())
-            self._seen[name] = self._add_route_details(name, changed)
+            self._connections[name] = self._add_route_details(name, changed)
 
-    def _add_route_details(self, name: PeerName, seen: PeerConnection) -> PeerConnection:
+    def _add_route_details(self, name: PeerName, connection: PeerConnection) -> PeerConnection:
         transport = self._transport
         if transport is None or name not in transport.get_connected_peers():
-            return seen
+            return connection
         return replace(
-            seen,
+            connection,
             relay=transport.get_relayed_peers().get(name, ""),
             dialled=name in transport.get_dialed_peers(),
             is_relay_unwilling=name in transport.get_peers_without_file_relay(),

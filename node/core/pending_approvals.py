@@ -14,15 +14,15 @@ from typing import Final
 from comity.node.core.coalitions import BaseCore
 from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.limits import ASK_AGE_S_MAX
+from comity.protocol.limits import VOTE_REQUEST_AGE_S_MAX
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
-OF_MEMBER_MAX: Final = 200
+INTENTS_PER_MEMBER_MAX: Final = 200
 """Intents that are kept for each member, the newest ones. So a member with many intents hides no others."""
 VOTES_READ_MAX: Final = 20_000
 """Votes that are read from the store: the newest ones of this organization from one week. It takes half a second."""
-_WANTED: Final = (b"approval", b"code_review")
+_APPROVAL_MARKERS: Final = (b"approval", b"code_review")
 """Bytes that are in every vote that needs an approval or a review, and in few other votes."""
 
 
@@ -32,7 +32,7 @@ def iter_recent_records(core: BaseCore, kind: str, member: str) -> Iterator[Sign
     while True:
         page = core.store.find_by_kind(kind, coalition=core.coalition, member=member, before=before)
         yield from page
-        if len(page) < QUERY_ROWS_MAX or page[-1].header.at < core.clock.now() - ASK_AGE_S_MAX:
+        if len(page) < QUERY_ROWS_MAX or page[-1].header.at < core.clock.now() - VOTE_REQUEST_AGE_S_MAX:
             return
         before = page[-1].header.at, page[-1].id
 
@@ -42,8 +42,8 @@ class PendingApprovals:
 
     def __init__(self, core: BaseCore) -> None:
         self._member = core.identity.member
-        self._holdings = core.holdings
-        self._of: defaultdict[str, dict[bytes, None]] = defaultdict(dict)
+        self._record_set = core.record_set
+        self._intents_by_member: defaultdict[str, dict[bytes, None]] = defaultdict(dict)
         votes = list(islice(iter_recent_records(core, "vote", self._member), VOTES_READ_MAX))
         for vote in reversed(votes):
             self.track_vote(vote)
@@ -51,27 +51,32 @@ class PendingApprovals:
     def track_vote(self, vote: SignedRecord) -> None:
         """Note the intents in a vote that needs an approval. Votes by other members are ignored."""
         if vote.header.member != self._member or not any(
-            need in (vote.body_bytes or b"") for need in _WANTED
+            need in (vote.body_bytes or b"") for need in _APPROVAL_MARKERS
         ):
             return
         for subject in vote.header.subject:
-            intent = self._holdings.get(subject)
+            intent = self._record_set.get(subject)
             if intent is None:
                 continue
-            kept = self._of[intent.member]
-            kept.pop(subject, None)
-            kept[subject] = None
-            while len(kept) > OF_MEMBER_MAX:
-                del kept[next(iter(kept))]
+            intent_ids = self._intents_by_member[intent.member]
+            intent_ids.pop(subject, None)
+            intent_ids[subject] = None
+            while len(intent_ids) > INTENTS_PER_MEMBER_MAX:
+                del intent_ids[next(iter(intent_ids))]
 
     def remove_intent(self, intent: AnyRecord) -> None:
         """Remove an intent that no longer waits for an approval."""
-        self._of[intent.member].pop(intent.id, None)
+        self._intents_by_member[intent.member].pop(intent.id, None)
 
     def list_own_intents(self) -> list[VerifiedRecord[Intent]]:
         """This organization's own intents. A permit may have left some of their outputs out."""
-        return self._holdings.get_all(self._of[self._member], Intent)
+        return self._record_set.get_all(self._intents_by_member[self._member], Intent)
 
     def __iter__(self) -> Iterator[AnyRecord]:
-        ids = [intent for member, kept in self._of.items() if member != self._member for intent in kept]
-        return iter([record for intent in ids if (record := self._holdings.get(intent)) is not None])
+        ids = [
+            intent
+            for member, intent_ids in self._intents_by_member.items()
+            if member != self._member
+            for intent in intent_ids
+        ]
+        return iter([record for intent in ids if (record := self._record_set.get(intent)) is not None])

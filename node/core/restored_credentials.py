@@ -27,9 +27,9 @@ from comity.protocol.bodies.governance import Credential, PublicKey, Revocation,
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import VerifiedRecord, has_body_type
 
-_OF_THE_KEY: Final = ("key_stolen", "key_lost")
+_KEY_COMPROMISE_REASONS: Final = ("key_stolen", "key_lost")
 """Reasons of revocations that hold for every credential of a key, in every coalition."""
-_COUNTED: Final = ("credential", "revocation", "suspension")
+_CREDENTIAL_RECORD_KINDS: Final = ("credential", "revocation", "suspension")
 
 _RevocationOrSuspension: TypeAlias = VerifiedRecord[Revocation | Suspension]
 RevocationStatus: TypeAlias = Literal["", "revoked", "suspended"]
@@ -75,14 +75,16 @@ def find_unconfirmed_restore(restores: Sequence[RestoreEntry]) -> RestoreEntry |
 def index_revocations_by_key(coalitions: Iterable[RecordSet], member: str) -> RevocationsByKey:
     """The revocations and suspensions of an organization's credentials."""
     by_key: RevocationsByKey = {}
-    for holdings in coalitions:
-        own = {record.id: record for record in holdings.list_by_type(Credential) if record.member == member}
-        for record in holdings.list_adverse_records(own):
+    for record_set in coalitions:
+        own_credentials = {
+            record.id: record for record in record_set.list_by_type(Credential) if record.member == member
+        }
+        for record in record_set.list_adverse_records(own_credentials):
             if not (has_body_type(record, Revocation) or has_body_type(record, Suspension)):
                 continue
-            for target in (own[i] for i in record.header.subject if i in own):
+            for target in (own_credentials[i] for i in record.header.subject if i in own_credentials):
                 if is_effective_revocation(
-                    record, target, collect_author_credentials([target], holdings.get), None
+                    record, target, collect_author_credentials([target], record_set.get), None
                 ):
                     by_key.setdefault(target.body.key, []).append((record, target))
     return by_key
@@ -90,8 +92,8 @@ def index_revocations_by_key(coalitions: Iterable[RecordSet], member: str) -> Re
 
 def infer_revocation_status(
     restores: Sequence[RestoreEntry],
-    taken: RevocationsByKey,
-    holdings: RecordSet,
+    revocations: RevocationsByKey,
+    record_set: RecordSet,
     credential: VerifiedRecord[Credential],
     now: int,
 ) -> RevocationStatus:
@@ -100,8 +102,8 @@ def infer_revocation_status(
     A revocation wins, and ended suspensions do not count. Nothing carries over if a record names the credential itself.
     """
     state: RevocationStatus = ""
-    for link in _iter_credential_and_predecessors(holdings, credential):
-        for record, target in taken.get(link.body.key, ()):
+    for link in _iter_credential_and_predecessors(record_set, credential):
+        for record, target in revocations.get(link.body.key, ()):
             if isinstance(record.body, Suspension) and now >= record.body.until:
                 continue
             if target.id == credential.id:
@@ -113,12 +115,12 @@ def infer_revocation_status(
 
 
 def _iter_credential_and_predecessors(
-    holdings: RecordSet, credential: VerifiedRecord[Credential]
+    record_set: RecordSet, credential: VerifiedRecord[Credential]
 ) -> Iterator[VerifiedRecord[Credential]]:
     """A credential, and those for automation that it continues under a new key. A restore signs these again."""
     yield credential
     while credential.body.subject_kind == "automation" and credential.body.previous:
-        before = holdings.get(credential.body.previous, Credential)
+        before = record_set.get(credential.body.previous, Credential)
         if before is None or before.body.key == credential.body.key:
             return
         yield (credential := before)
@@ -140,7 +142,7 @@ def _applies_to_credential(
     at, issued = record.header.at, link.header.at
     if restores[-1].is_before_record(link.record) or issued > at:
         return False
-    if record.body.reason in _OF_THE_KEY:
+    if record.body.reason in _KEY_COMPROMISE_REASONS:
         return not is_earlier
     is_counterpart = target.header.coalition != link.header.coalition and (
         (target.body.subject, target.body.realms[0]) == (link.body.subject, link.body.realms[0])
@@ -148,7 +150,8 @@ def _applies_to_credential(
     # Outside of the lost time, a record for one coalition was meant for that one. A credential of the same second
     # takes the place of the suspended one, unless the backup has it.
     return (is_counterpart or target.id == link.id) and any(
-        lost.backup <= at <= lost.at and (issued < at or issued <= lost.backup) for lost in restores
+        restore.backup <= at <= restore.at and (issued < at or issued <= restore.backup)
+        for restore in restores
     )
 
 
@@ -162,16 +165,16 @@ class RestoreState:
 
     def __init__(self, core: BaseCore) -> None:
         self._core = core
-        self.read: Callable[[], Sequence[RestoreEntry]] = tuple
-        self.command = ""
+        self.read_restores: Callable[[], Sequence[RestoreEntry]] = tuple
+        self.confirm_command = ""
         self._counts: list[int] = []
-        self._counts_noted: list[int] = []
-        self._taken: RevocationsByKey = {}
+        self._saved_counts: list[int] = []
+        self._revocations: RevocationsByKey = {}
         self._has_waited = False
-        core.holdings.sets_aside = self._is_suspended_by_restore
+        core.record_set.is_set_aside = self._is_suspended_by_restore
 
     def find_unconfirmed_restore(self) -> RestoreEntry | None:
-        restore = find_unconfirmed_restore(self.read())
+        restore = find_unconfirmed_restore(self.read_restores())
         self._has_waited |= restore is not None
         return restore
 
@@ -185,17 +188,17 @@ class RestoreState:
         """Note the states that other coalitions give credentials."""
         core = self._core
         if (
-            self.read()
-            and not core.coalitions.out
-            and self._counts_noted != (counts := self._count_credential_records())
+            self.read_restores()
+            and not core.coalitions.unavailable
+            and self._saved_counts != (counts := self._count_credential_records())
         ):
             with core.store.open_batch():
-                for credential in core.holdings.list_by_type(Credential):
+                for credential in core.record_set.list_by_type(Credential):
                     if state := self.get_inferred_status(credential):
                         core.store.save(RestoredCredentialRow(credential.id, state))
                     else:
                         core.store.delete(RestoredCredentialRow, credential.id)
-            self._counts_noted = counts
+            self._saved_counts = counts
 
     def find_unconfirmed_credential(self, credential: bytes) -> VerifiedRecord[Credential] | None:
         """The first link of a credential's chain that waits for the operator; None if there is none."""
@@ -208,24 +211,33 @@ class RestoreState:
 
     def get_inferred_status(self, credential: VerifiedRecord[Credential]) -> RevocationStatus:
         """As `carried_over`, by the records of all coalitions. For one that is out, the last note counts."""
-        core, restores = self._core, self.read()
+        core, restores = self._core, self.read_restores()
         if not restores or credential.member != core.identity.member:
             return ""
         if (
-            core.coalitions.out
-            and (noted := core.store.find(RestoredCredentialRow, credential.id)) is not None
+            core.coalitions.unavailable
+            and (saved := core.store.find(RestoredCredentialRow, credential.id)) is not None
         ):
-            return "revoked" if noted.state == "revoked" else "suspended"
+            return "revoked" if saved.state == "revoked" else "suspended"
         if (counts := self._count_credential_records()) != self._counts:
-            holdings = (other.holdings for other in core.coalitions)
-            self._counts, self._taken = counts, index_revocations_by_key(holdings, core.identity.member)
-        return infer_revocation_status(restores, self._taken, core.holdings, credential, core.clock.now())
+            record_sets = (other.record_set for other in core.coalitions)
+            self._counts, self._revocations = (
+                counts,
+                index_revocations_by_key(record_sets, core.identity.member),
+            )
+        return infer_revocation_status(
+            restores, self._revocations, core.record_set, credential, core.clock.now()
+        )
 
     def _count_credential_records(self) -> list[int]:
-        return [core.holdings.state.count(kind) for core in self._core.coalitions for kind in _COUNTED]
+        return [
+            core.record_set.state.count(kind)
+            for core in self._core.coalitions
+            for kind in _CREDENTIAL_RECORD_KINDS
+        ]
 
     def _is_suspended_by_restore(self, credential: bytes) -> bool:
-        return bool(self.read()) and (
+        return bool(self.read_restores()) and (
             self.find_unconfirmed_credential(credential) is not None
             or any(map(self.get_inferred_status, self._get_own_credential_chain(credential)))
             or self._may_be_withdrawn(credential)
@@ -236,8 +248,8 @@ class RestoreState:
 
         The word of an agent that it wrote some code stays, because it only asks for more.
         """
-        holdings = self._core.holdings
-        record = holdings.get(record_id)
+        record_set = self._core.record_set
+        record = record_set.get(record_id)
         if record is None or not is_unexpired_code_statement(record, 0):
             return False
         if any(
@@ -245,17 +257,17 @@ class RestoreState:
             for link in self._get_own_credential_chain(record.authority or b"")
         ):
             return False
-        epochs = holdings.epochs.values()
+        epochs = record_set.epochs.values()
         return any(
             record.header.at <= restore.at
             and [len(epoch.members) for epoch in epochs if epoch.body.started <= restore.at][-1:] == [1]
-            for restore in self.read()
+            for restore in self.read_restores()
         )
 
     def _get_own_credential_chain(self, credential: bytes) -> list[VerifiedRecord[Credential]]:
         core = self._core
         return [
             link
-            for link in get_credential_chain(credential, core.holdings)
+            for link in get_credential_chain(credential, core.record_set)
             if link.member == core.identity.member
         ]

@@ -45,7 +45,7 @@ from comity.node.core.outgoing import (
 )
 from comity.node.core.peer_requests import handle_peer_request
 from comity.node.core.worker_thread import LANE
-from comity.protocol.decision_inputs.execution_modes import APART
+from comity.protocol.decision_inputs.execution_modes import ISOLATED_ENVIRONMENTS
 from comity.protocol.errors import DecodeError, StoreError
 from comity.protocol.exchange.frames import (
     FeedFrame,
@@ -71,7 +71,7 @@ PULL_EVERY_S: Final = 3.0
 MAINTAIN_EVERY_S: Final = 5.0
 PAGES_PER_ROUND_MAX: Final = 256
 """Pages of one round with one peer. A peer that always has more leaves the worker's thread to others between rounds."""
-PATIENCE_S: Final = 1.0
+FETCH_HEDGE_DELAY_S: Final = 1.0
 """If a node has not answered a fetch by then, the next node is asked as well."""
 WAIT_S_MAX: Final = 600.0
 CLOCK_READ_EVERY_S: Final = 60.0
@@ -94,29 +94,29 @@ class CoalitionService:
         self._runner = runner
         self._transport: Transport | None = None
         # An event is kept while a task waits for it, and the lock of a peer while the peer has requests.
-        self._changed: WeakValueDictionary[bytes, trio.Event] = WeakValueDictionary()
-        self._turns: WeakValueDictionary[PeerName, trio.Lock] = WeakValueDictionary()
-        self._wakes: list[float] = []
-        self._woken = trio.Event()
+        self._intent_events: WeakValueDictionary[bytes, trio.Event] = WeakValueDictionary()
+        self._peer_locks: WeakValueDictionary[PeerName, trio.Lock] = WeakValueDictionary()
+        self._wake_times: list[float] = []
+        self._wake_scheduled = trio.Event()
         self._nursery: trio.Nursery | None = None
-        self._asking = 0
+        self._pending_vote_requests = 0
         self._idle = trio.Event()
-        self._governance = trio.Event()
-        self._vouchers = trio.Event()
+        self._governance_event = trio.Event()
+        self._vouchers_event = trio.Event()
         self._failure: StoreError | None = None
         self._failed = trio.Event()
-        self.beside: Sequence[CoalitionService] = ()
+        self.other_services: Sequence[CoalitionService] = ()
         """The services of the node's other coalitions. A call may concern their cores, too."""
         self.on_news: Callable[[Announcement], None] | None = None
-        self.greeting: Callable[[PeerName], Awaitable[None]] | None = None
+        self.on_peer_connected: Callable[[PeerName], Awaitable[None]] | None = None
         """Called when a node has connected, before its records are read."""
-        self.replying: Callable[[str, SiteQueryFrame], Awaitable[SiteResponseFrame]] | None = None
+        self.handle_pooled_query: Callable[[str, SiteQueryFrame], Awaitable[SiteResponseFrame]] | None = None
         """Replies to a member that asks for the answer to its question."""
-        self.read_to_end: dict[str, int] = {}
+        self.last_synced_at: dict[str, int] = {}
         """By member: the time when the records of one of its nodes were last read to the end, by this node's clock."""
-        self.ended: Mapping[PeerName, int] = {}
+        self.expired_peers: Mapping[PeerName, int] = {}
         """Peers whose certificate has ended, with its end. They get and bring governance records, and nothing else."""
-        self.former: frozenset[PeerName] = frozenset()
+        self.former_peers: frozenset[PeerName] = frozenset()
         """Nodes of organizations that have left the coalition. They get the epochs, and bring nothing."""
 
     # What the connections call
@@ -125,26 +125,26 @@ class CoalitionService:
         """Answer one request of a peer (the transport's handler)."""
         # Each peer has one request at a time in the core. So a peer with many or expensive requests delays only itself.
         # The peer's name is used for this and proves nothing about the content of the request.
-        turn = self._turns.setdefault(peer, trio.Lock())
+        peer_lock = self._peer_locks.setdefault(peer, trio.Lock())
         try:
-            turn.acquire_nowait()
+            peer_lock.acquire_nowait()
         except trio.WouldBlock:
-            await turn.acquire()
+            await peer_lock.acquire()
         lane = LANE.set(self)
         try:
-            only = {"only_feed": peer in self.ended, "only_epochs": peer in self.former}
-            answer = await self.call(lambda: handle_peer_request(self.core, payload, peer, **only))
-            if isinstance(answer, RequestWithRecords):
-                answer = await self._admit_then_respond(answer, payload, peer)
+            restrictions = {"only_feed": peer in self.expired_peers, "only_epochs": peer in self.former_peers}
+            response = await self.call(lambda: handle_peer_request(self.core, payload, peer, **restrictions))
+            if isinstance(response, RequestWithRecords):
+                response = await self._admit_then_respond(response, payload, peer)
         finally:
             LANE.reset(lane)
-            turn.release()
-        if isinstance(answer, bytes):
-            return answer
+            peer_lock.release()
+        if isinstance(response, bytes):
+            return response
         # A site needs time for its answer. The asker's other requests, such as for votes, go on meanwhile.
         return encode_frame(
-            await self.replying(get_member_id(peer), answer)
-            if self.replying
+            await self.handle_pooled_query(get_member_id(peer), response)
+            if self.handle_pooled_query
             else SiteResponseFrame("working")
         )
 
@@ -158,11 +158,15 @@ class CoalitionService:
 
         def run_and_drain() -> tuple[T, list[tuple[CoalitionService, list[Outgoing]]]]:
             try:
-                result, own = function(*args, **kwargs), _drain_and_vote_if_sole_member(self.core)
+                result, own_messages = function(*args, **kwargs), _drain_and_vote_if_sole_member(self.core)
                 # Each core may leave work for those after it.
-                others = (other for other in (*self.beside, self) if self.beside and other.core.has_work)
+                others = (
+                    other
+                    for other in (*self.other_services, self)
+                    if self.other_services and other.core.has_work
+                )
                 return result, [
-                    (self, own),
+                    (self, own_messages),
                     *((other, _drain_and_vote_if_sole_member(other.core)) for other in others),
                 ]
             finally:
@@ -184,7 +188,7 @@ class CoalitionService:
 
     def list_all_services(self) -> list[CoalitionService]:
         """The services of all coalitions of this node."""
-        return [self, *self.beside]
+        return [self, *self.other_services]
 
     def get_service_for_core(self, core: CoalitionCore) -> CoalitionService:
         return next(service for service in self.list_all_services() if service.core is core)
@@ -207,7 +211,7 @@ class CoalitionService:
 
     def get_intent_change_event(self, intent: bytes) -> trio.Event:
         """An event that is set when the intent's standing changes next."""
-        return self._changed.setdefault(intent, trio.Event())
+        return self._intent_events.setdefault(intent, trio.Event())
 
     async def fetch_head(self, asset: str, partition: str, realm: str = PRODUCTION) -> None:
         """Ask an asset's writer for its newest promoted actuation. Without an answer nothing changes.
@@ -215,7 +219,7 @@ class CoalitionService:
         Args:
             realm: the realm of the work that reads the asset. A preview sees its own version beside production's.
         """
-        writer = await self.call(lambda: self.core.holdings.epoch.find_asset_writer(asset))
+        writer = await self.call(lambda: self.core.record_set.epoch.find_asset_writer(asset))
         if writer is not None and writer != self.core.identity.member:
             await self.fetch_head_from_nodes(
                 asset, partition, self.list_connected_member_nodes(writer), realm
@@ -225,7 +229,7 @@ class CoalitionService:
         self, asset: str, partition: str, nodes: Iterable[PeerName], realm: str = PRODUCTION
     ) -> None:
         """Ask nodes for a slot's newest promoted actuation, one after the other, until one of them answers."""
-        preview = None if realm == PRODUCTION or realm in APART else realm
+        preview = None if realm == PRODUCTION or realm in ISOLATED_ENVIRONMENTS else realm
         frame = HeadFrame(asset=asset, partition=partition, realm=preview)
         await self._fetch_from_first_responder(nodes, encode_frame(frame))
 
@@ -235,7 +239,7 @@ class CoalitionService:
             name = await self._fetch_from_first_responder([node], encode_frame(FetchFrame(ids=ids)))
             if name is not None:
                 await self._fetch_missing_authorities(name)
-            if await self.call(lambda: all(self.core.holdings.peek(i) is not None for i in ids)):
+            if await self.call(lambda: all(self.core.record_set.peek(i) is not None for i in ids)):
                 return True
         return False
 
@@ -263,39 +267,39 @@ class CoalitionService:
         Returns the ids that are still `missing`. That function runs in the worker's thread, after every answer.
         """
 
-        async def fetch_from_node(name: PeerName, answered: trio.Event) -> None:
+        async def fetch_from_node(name: PeerName, responded: trio.Event) -> None:
             await self._fetch_from_first_responder(
-                [name], encode_frame(FetchFrame(ids=wanted[:FETCH_IDS_MAX]))
+                [name], encode_frame(FetchFrame(ids=missing_ids[:FETCH_IDS_MAX]))
             )
-            answered.set()
+            responded.set()
 
-        wanted = await self.call(missing)
+        missing_ids = await self.call(missing)
         before: tuple[bytes, ...] = ()
         with trio.move_on_after(within_s):
-            while wanted and wanted != before:
-                before = wanted
+            while missing_ids and missing_ids != before:
+                before = missing_ids
                 async with trio.open_nursery() as nursery:
                     for name in sorted(self.get_connected_nodes()):
-                        answered = trio.Event()
-                        nursery.start_soon(fetch_from_node, name, answered)
-                        with trio.move_on_after(PATIENCE_S):
-                            await answered.wait()
-                        wanted = await self.call(missing)
-                        if not wanted:
+                        responded = trio.Event()
+                        nursery.start_soon(fetch_from_node, name, responded)
+                        with trio.move_on_after(FETCH_HEDGE_DELAY_S):
+                            await responded.wait()
+                        missing_ids = await self.call(missing)
+                        if not missing_ids:
                             break
-                    if wanted != before:
+                    if missing_ids != before:
                         # The next round does not wait for nodes that are slow.
                         nursery.cancel_scope.cancel()
-                wanted = await self.call(missing)
-        return wanted
+                missing_ids = await self.call(missing)
+        return missing_ids
 
     def get_governance_change_event(self) -> trio.Event:
         """An event that is set when an epoch, a certificate, an address, a policy or a revocation arrives next."""
-        return self._governance
+        return self._governance_event
 
     def get_vouchers_needed_event(self) -> trio.Event:
         """An event that is set when the next intent waits for vouchers."""
-        return self._vouchers
+        return self._vouchers_event
 
     def get_connected_members(self) -> frozenset[str]:
         """The members with at least one connected node."""
@@ -303,21 +307,21 @@ class CoalitionService:
 
     def get_connected_nodes(self) -> frozenset[PeerName]:
         """The connected nodes whose certificate is in force."""
-        return self._get_nodes_to_pull_from() - self.ended.keys()
+        return self._get_nodes_to_pull_from() - self.expired_peers.keys()
 
     def _get_nodes_to_pull_from(self) -> frozenset[PeerName]:
         """The nodes that governance records are pulled from: all that are connected, and of a member."""
         if self._transport is None:
             return frozenset()
-        return self._transport.get_connected_peers() - self.former
+        return self._transport.get_connected_peers() - self.former_peers
 
-    async def set_expired_peers(self, ended: Mapping[PeerName, int]) -> None:
+    async def set_expired_peers(self, expired: Mapping[PeerName, int]) -> None:
         """Set the peers whose certificate has ended. A peer that has a new one is asked again for what waits."""
-        back = self._get_nodes_to_pull_from() & (self.ended.keys() - ended.keys())
-        for name in sorted(ended.keys() - self.ended.keys()):
-            log.warning("peer_certificate_ended", peer=name, ended=format_utc_timestamp(ended[name]))
-        self.ended = ended
-        for name in sorted(back):
+        renewed = self._get_nodes_to_pull_from() & (self.expired_peers.keys() - expired.keys())
+        for name in sorted(expired.keys() - self.expired_peers.keys()):
+            log.warning("peer_certificate_ended", peer=name, ended=format_utc_timestamp(expired[name]))
+        self.expired_peers = expired
+        for name in sorted(renewed):
             await self._report_member_up(name)
 
     # Running
@@ -350,18 +354,18 @@ class CoalitionService:
             match message:
                 case ScheduledWakeup(at):
                     # All times are kept, because the core names each of them only once.
-                    heapq.heappush(self._wakes, at)
-                    self._woken.set()
+                    heapq.heappush(self._wake_times, at)
+                    self._wake_scheduled.set()
                 case IntentChanged(intent):
-                    event = self._changed.pop(intent, None)
+                    event = self._intent_events.pop(intent, None)
                     if event is not None:
                         event.set()
                 case GovernanceChanged():
-                    self._governance.set()
-                    self._governance = trio.Event()
+                    self._governance_event.set()
+                    self._governance_event = trio.Event()
                 case VouchersNeeded():
-                    self._vouchers.set()
-                    self._vouchers = trio.Event()
+                    self._vouchers_event.set()
+                    self._vouchers_event = trio.Event()
                 case Announcement():
                     if self.on_news is not None:
                         self.on_news(message)
@@ -385,42 +389,46 @@ class CoalitionService:
 
     async def wait_until_idle(self) -> None:
         """Wait until no ask waits for an answer."""
-        if self._asking:
+        if self._pending_vote_requests:
             await self._idle.wait()
 
-    async def _send_vote_request(self, asked: OutgoingVoteRequest) -> None:
-        self._asking += 1
-        frame = asked.to_frame()
+    async def _send_vote_request(self, outgoing: OutgoingVoteRequest) -> None:
+        self._pending_vote_requests += 1
+        frame = outgoing.to_frame()
         try:
             async with trio.open_nursery() as nursery:
                 # Other members are asked first, so that they judge at the same time as this node.
-                within_s = compute_vote_timeout_s(asked.attached)
-                for member in asked.members:
+                within_s = compute_vote_timeout_s(outgoing.attached)
+                for member in outgoing.members:
                     if member != self.core.identity.member:
-                        nursery.start_soon(self._request_member_vote, member, asked.ask.id, frame, within_s)
-                if self.core.identity.member in asked.members:
-                    nursery.start_soon(self._request_own_vote, asked)
+                        nursery.start_soon(
+                            self._request_member_vote, member, outgoing.vote_request.id, frame, within_s
+                        )
+                if self.core.identity.member in outgoing.members:
+                    nursery.start_soon(self._request_own_vote, outgoing)
         finally:
-            self._asking -= 1
-            if not self._asking:
+            self._pending_vote_requests -= 1
+            if not self._pending_vote_requests:
                 self._idle.set()
                 self._idle = trio.Event()
 
-    async def _request_own_vote(self, asked: OutgoingVoteRequest) -> None:
+    async def _request_own_vote(self, outgoing: OutgoingVoteRequest) -> None:
         await self.run_and_log_errors(
-            self.core.identity.node, lambda: self.call(self.core.vote_on_own_request, asked)
+            self.core.identity.node, lambda: self.call(self.core.vote_on_own_request, outgoing)
         )
 
-    async def _request_member_vote(self, member: str, ask: bytes, frame: bytes, within_s: float) -> None:
+    async def _request_member_vote(
+        self, member: str, vote_request_id: bytes, frame: bytes, within_s: float
+    ) -> None:
         for name in self.list_connected_member_nodes(member):
             data = await self.send_peer_request(name, frame, within_s)
             if data is not None:
-                receive = partial(self.core.receive_vote_response, member, ask, data)
+                receive = partial(self.core.receive_vote_response, member, vote_request_id, data)
                 await self.run_and_log_errors(name, partial(self.call, receive))
                 return
         await self.run_and_log_errors(member, lambda: self.call(self.core.process_timers))
 
-    async def run_and_log_errors(self, whose: str, work: Callable[[], Awaitable[object]]) -> None:
+    async def run_and_log_errors(self, source: str, work: Callable[[], Awaitable[object]]) -> None:
         """Process data from another member. If that raises an unexpected exception, log it and go on.
 
         Every parser and every judge handles bad input itself. This method is for defects that are still unknown.
@@ -437,7 +445,7 @@ class CoalitionService:
         except StoreError:
             raise
         except Exception:
-            log.exception("peer_unbearable", peer=whose)
+            log.exception("peer_unbearable", peer=source)
 
     async def send_peer_request(self, name: PeerName, payload: bytes, timeout_s: float) -> bytes | None:
         """The answer of a node; None if it gives none."""
@@ -449,25 +457,27 @@ class CoalitionService:
             log.debug("peer_silent", peer=name, reason=str(exc.reason))
             return None
 
-    async def send_file_request(self, name: PeerName, payload: bytes, silent_s: float) -> bytes:
+    async def send_file_request(self, name: PeerName, payload: bytes, idle_timeout_s: float) -> bytes:
         """The answer of a node on the stream for files. Raises: RequestError: it gives none."""
         if self._transport is None:
             raise RequestError(RequestFailureReason.UNREACHABLE, name)
-        return await self._transport.request_files(name, payload, timeout_s=silent_s)
+        return await self._transport.request_files(name, payload, timeout_s=idle_timeout_s)
 
     async def _admit_then_respond(
-        self, brought: RequestWithRecords, payload: bytes, peer: PeerName
+        self, request: RequestWithRecords, payload: bytes, peer: PeerName
     ) -> bytes | SiteQueryFrame:
         """Admit the many or expensive records of a request first, and then answer the request."""
         try:
-            await self.admit_in_batches(peer, brought.records)
+            await self.admit_in_batches(peer, request.records)
         except DecodeError as exc:
             return encode_frame(ProblemFrame(code="frame_wrong", detail=str(exc)[:200]))
-        if brought.answer is not None:
-            return brought.answer
-        answer = await self.call(lambda: handle_peer_request(self.core, payload, peer, admitted=True))
+        if request.response is not None:
+            return request.response
+        response = await self.call(lambda: handle_peer_request(self.core, payload, peer, admitted=True))
         return (
-            encode_frame(ProblemFrame(code="no_answer")) if isinstance(answer, RequestWithRecords) else answer
+            encode_frame(ProblemFrame(code="no_answer"))
+            if isinstance(response, RequestWithRecords)
+            else response
         )
 
     async def admit_in_batches(self, name: PeerName, records: Sequence[bytes]) -> None:
@@ -488,9 +498,9 @@ class CoalitionService:
     async def _admit_response_records(self, name: PeerName, data: bytes) -> None:
         async def decode_and_admit() -> None:
             try:
-                answer = await self.call(decode_response, data)
-                if isinstance(answer, RecordsFrame):
-                    await self.admit_in_batches(name, answer.records)
+                response = await self.call(decode_response, data)
+                if isinstance(response, RecordsFrame):
+                    await self.admit_in_batches(name, response.records)
             except DecodeError as exc:
                 log.warning("records_unreadable", peer=name, detail=str(exc))
 
@@ -501,39 +511,39 @@ class CoalitionService:
     async def _watch_peers(self) -> None:
         """Follow each node from the time when it becomes reachable until its connection ends."""
         while self._transport is not None:
-            gone: dict[PeerName, trio.Event] = {}
+            disconnected: dict[PeerName, trio.Event] = {}
             async with self._transport.subscribe() as events:
                 async for event in events:
                     log.info("peer_up" if event.up else "peer_down", peer=event.peer)
                     if event.up:
-                        gone[event.peer] = trio.Event()
-                        self._start_task(self._sync_with_peer, event.peer, gone[event.peer])
-                    elif event.peer in gone:
-                        gone.pop(event.peer).set()
-            for departure in gone.values():
+                        disconnected[event.peer] = trio.Event()
+                        self._start_task(self._sync_with_peer, event.peer, disconnected[event.peer])
+                    elif event.peer in disconnected:
+                        disconnected.pop(event.peer).set()
+            for departure in disconnected.values():
                 departure.set()
 
-    async def _sync_with_peer(self, name: PeerName, gone: trio.Event) -> None:
+    async def _sync_with_peer(self, name: PeerName, disconnected: trio.Event) -> None:
         """Pull from a node at once and then every few seconds. A slow node delays only its own records."""
-        if self.greeting is not None:
-            await self.greeting(name)
-        if name not in self.former:
+        if self.on_peer_connected is not None:
+            await self.on_peer_connected(name)
+        if name not in self.former_peers:
             await self._run_pull_round(name)
-            if name not in self.ended:
+            if name not in self.expired_peers:
                 await self._report_member_up(name)
-        while not gone.is_set():
-            following = trio.current_time() + PULL_EVERY_S
+        while not disconnected.is_set():
+            next_pull_at = trio.current_time() + PULL_EVERY_S
             if name in self.get_connected_nodes():
-                await self.run_and_log_errors(name, partial(self._recover_lost_records, name, following))
-            with trio.move_on_at(following):
-                await gone.wait()
+                await self.run_and_log_errors(name, partial(self._recover_lost_records, name, next_pull_at))
+            with trio.move_on_at(next_pull_at):
+                await disconnected.wait()
             if name in self._get_nodes_to_pull_from():
                 await self._run_pull_round(name)
 
     async def _report_member_up(self, name: PeerName) -> None:
         """Look at deferred intents again, because a node of a member has become reachable."""
-        up = partial(self.core.on_members_connected, (get_member_id(name),))
-        await self.run_and_log_errors(name, partial(self.call, up))
+        notify_core = partial(self.core.on_members_connected, (get_member_id(name),))
+        await self.run_and_log_errors(name, partial(self.call, notify_core))
 
     async def _run_pull_round(self, name: PeerName) -> None:
         """One round of anti-entropy with one peer."""
@@ -552,7 +562,7 @@ class CoalitionService:
                 if not await self.call(advance_feed_cursor, self.core, name, page):
                     await self._fetch_missing_authorities(name)
                     await self.call(finish_pull_round, self.core, get_member_id(name), page)
-                    self.read_to_end[get_member_id(name)] = self.core.clock.now()
+                    self.last_synced_at[get_member_id(name)] = self.core.clock.now()
                     return
             except DecodeError as exc:
                 log.warning("page_unreadable", peer=name, detail=str(exc))
@@ -567,22 +577,22 @@ class CoalitionService:
                 return
             data = await self.send_peer_request(name, encode_frame(FeedFrame(lost=lost)), PULL_TIMEOUT_S)
             try:
-                answer = await self.call(decode_response, data) if data is not None else None
-                if not isinstance(answer, RecordsFrame):
+                response = await self.call(decode_response, data) if data is not None else None
+                if not isinstance(response, RecordsFrame):
                     return
-                await self.admit_in_batches(name, answer.records)
-                if intents := await self.call(find_lost_intents, self.core, answer.records):
+                await self.admit_in_batches(name, response.records)
+                if intents := await self.call(find_lost_intents, self.core, response.records):
                     await self._fetch_from_first_responder([name], encode_frame(FetchFrame(ids=intents)))
-                await self.call(save_recovery_progress, self.core, name, lost, answer.records)
+                await self.call(save_recovery_progress, self.core, name, lost, response.records)
             except DecodeError as exc:
                 log.warning("records_unreadable", peer=name, detail=str(exc))
                 return
 
     async def _fetch_missing_authorities(self, name: PeerName) -> None:
         """Ask a peer for the authorities that parked records wait for."""
-        wanted = await self.call(lambda: self.core.holdings.list_missing_authorities()[:64])
-        if wanted:
-            await self._fetch_from_first_responder([name], encode_frame(FetchFrame(ids=wanted)))
+        missing_ids = await self.call(lambda: self.core.record_set.list_missing_authorities()[:64])
+        if missing_ids:
+            await self._fetch_from_first_responder([name], encode_frame(FetchFrame(ids=missing_ids)))
 
     async def _run_maintenance_loop(self) -> None:
         """Let the store do its maintenance between writes. Otherwise one of the writes would have to wait for it."""
@@ -593,25 +603,29 @@ class CoalitionService:
     async def _run_timer_loop(self) -> None:
         """Call `tick` at the times that the core asks for, and never earlier: an early tick would change nothing."""
         while True:
-            self._woken = trio.Event()
+            self._wake_scheduled = trio.Event()
             now = self.core.clock.get_precise_time()
-            delay = (self._wakes[0] if self._wakes else math.inf) - now
+            delay = (self._wake_times[0] if self._wake_times else math.inf) - now
             if delay <= 0:
-                while self._wakes and self._wakes[0] <= now:
-                    heapq.heappop(self._wakes)
+                while self._wake_times and self._wake_times[0] <= now:
+                    heapq.heappop(self._wake_times)
                 await self.run_and_log_errors("this node", lambda: self.call(self.core.process_timers))
                 continue
             # The wall clock and the clock of the deadlines differ. If time is left after this wait, the loop waits
             # again.
             with trio.move_on_after(min(delay, CLOCK_READ_EVERY_S)):
-                await self._woken.wait()
+                await self._wake_scheduled.wait()
 
 
 def _drain_and_vote_if_sole_member(core: CoalitionCore) -> list[Outgoing]:
     """The messages of a core. If they have one ask, and it is for this member alone, the core votes on it at once."""
     messages = core.drain_outbox()
-    asks = [message for message in messages if isinstance(message, OutgoingVoteRequest)]
-    if len(asks) != 1 or asks[0].members != (core.identity.member,) or not core.is_sole_member:
+    vote_requests = [message for message in messages if isinstance(message, OutgoingVoteRequest)]
+    if (
+        len(vote_requests) != 1
+        or vote_requests[0].members != (core.identity.member,)
+        or not core.is_sole_member
+    ):
         return messages
-    core.vote_on_own_request(asks[0])
-    return [*(message for message in messages if message is not asks[0]), *core.drain_outbox()]
+    core.vote_on_own_request(vote_requests[0])
+    return [*(message for message in messages if message is not vote_requests[0]), *core.drain_outbox()]

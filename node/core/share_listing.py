@@ -33,7 +33,7 @@ def build_shares_page(
     after = request.after
     start = (after.asset, after.partition) if after is not None else ("", "")
     if request.wants_terms:
-        if core.shares and core.restored.find_unconfirmed_restore() is not None:
+        if core.shares and core.restore_state.find_unconfirmed_restore() is not None:
             # The backup may list a recipient that was removed since, so partners keep the terms that they have.
             return ProblemFrame("no_answer")
         if request.revision == core.shares_revision:
@@ -58,7 +58,7 @@ def _iter_share_terms(core: CoalitionCore, member: str, after: str) -> Iterator[
     for asset in sorted(asset for asset in shares if asset > after):
         share = shares[asset]
         if member in share.to:
-            recipients = tuple(name for name in share.to if name in core.holdings.epoch.members)
+            recipients = tuple(name for name in share.to if name in core.record_set.epoch.members)
             yield ShareTerms(
                 asset,
                 is_shared=True,
@@ -73,7 +73,9 @@ def _iter_share_terms(core: CoalitionCore, member: str, after: str) -> Iterator[
 def _iter_shared_partitions(
     core: CoalitionCore, member: str, start: tuple[str, str]
 ) -> Iterator[SharedPartition]:
-    may_wait = any(uses_per_version_approval(holder.holdings) for holder in core.coalitions)
+    may_need_approval = any(
+        uses_per_version_approval(other_core.record_set) for other_core in core.coalitions
+    )
     shared = (asset for asset, share in core.shares.items() if member in share.to)
     for asset in sorted(asset for asset in shared if asset >= start[0]):
         heads = sorted(
@@ -82,12 +84,12 @@ def _iter_shared_partitions(
         if not heads and asset != start[0]:
             yield SharedPartition(asset)
         for head in (head for head in heads if (asset, head.partition) > start):
-            last_copy = _find_last_copy_record(core, head, member) if may_wait else None
+            last_copy = _find_last_copy_record(core, head, member) if may_need_approval else None
             yield SharedPartition(asset, head.partition, last_copy or head.actuation)
 
 
 def _find_last_copy_record(core: CoalitionCore, head: Head, member: str) -> bytes | None:
     """The record by which a member may read a version that has waited. It can be newer than the head."""
-    newest = core.holdings.get(head.actuation, MaterializationRecord)
-    versions = list_versions_since_last_copy(core.holdings, newest, member) if newest is not None else []
-    return find_copy_record_id(core.holdings, versions[-1], member) if versions else None
+    newest = core.record_set.get(head.actuation, MaterializationRecord)
+    versions = list_versions_since_last_copy(core.record_set, newest, member) if newest is not None else []
+    return find_copy_record_id(core.record_set, versions[-1], member) if versions else None

@@ -35,7 +35,7 @@ def wrap_secret_for_tpm(certificate: bytes, key: bytes, secret: bytes) -> bytes:
             " SHA-256 (this is the hash that the TPM uses to identify the key)"
         )
     try:
-        seed, sealed = _generate_seed(certificate)
+        seed, encrypted_seed = _generate_seed(certificate)
     except ValueError as error:
         raise DecodeError(
             "the endorsement certificate has no usable RSA-2048 or P-256 key (this is the manufacturer's"
@@ -44,12 +44,12 @@ def wrap_secret_for_tpm(certificate: bytes, key: bytes, secret: bytes) -> bytes:
     name = _SHA256 + sha256(key)
     # CFB is built from single blocks, because `cryptography` moves that mode between its versions.
     blocks = Cipher(algorithms.AES(_derive_key(seed, b"STORAGE\0" + name, 16)), modes.ECB()).encryptor()  # noqa: S305
-    plain, hidden = _prefix_with_length(secret), b""
-    for at in range(0, len(plain), 16):
-        stream = blocks.update(hidden[-16:] or bytes(16))
-        hidden += bytes(a ^ b for a, b in zip(plain[at : at + 16], stream, strict=False))
-    proof = hmac.digest(_derive_key(seed, b"INTEGRITY\0", 32), hidden + name, "sha256")
-    return _prefix_with_length(_prefix_with_length(proof) + hidden) + _prefix_with_length(sealed)
+    plaintext, ciphertext = _prefix_with_length(secret), b""
+    for at in range(0, len(plaintext), 16):
+        stream = blocks.update(ciphertext[-16:] or bytes(16))
+        ciphertext += bytes(a ^ b for a, b in zip(plaintext[at : at + 16], stream, strict=False))
+    mac = hmac.digest(_derive_key(seed, b"INTEGRITY\0", 32), ciphertext + name, "sha256")
+    return _prefix_with_length(_prefix_with_length(mac) + ciphertext) + _prefix_with_length(encrypted_seed)
 
 
 def _generate_seed(certificate: bytes) -> tuple[bytes, bytes]:
@@ -70,9 +70,11 @@ def _generate_seed(certificate: bytes) -> tuple[bytes, bytes]:
         seed, scheme = os.urandom(32), padding.OAEP(padding.MGF1(SHA256()), SHA256(), _IDENTITY)
         return seed, rsa.RSAPublicNumbers(key.exponent, key.modulus).public_key().encrypt(seed, scheme)
     if isinstance(key, EcKey):
-        own = ec.generate_private_key(ec.SECP256R1())
-        shared = own.exchange(ec.ECDH(), ec.EllipticCurvePublicKey.from_encoded_point(own.curve, key.point))
-        point = own.public_key().public_numbers()
+        ephemeral_key = ec.generate_private_key(ec.SECP256R1())
+        shared = ephemeral_key.exchange(
+            ec.ECDH(), ec.EllipticCurvePublicKey.from_encoded_point(ephemeral_key.curve, key.point)
+        )
+        point = ephemeral_key.public_key().public_numbers()
         x, y = point.x.to_bytes(32), point.y.to_bytes(32)
         return sha256(b"\0\0\0\1" + shared + _IDENTITY + x + key.point[1:33]), _prefix_with_length(
             x

@@ -2,7 +2,7 @@
 
 Reading and verifying all governance records again would take most of the time of a start. So the store keeps a mark:
 how many records of the feed were verified, with a digest of their headers and signatures under a secret of the node. A
-start reads only the headers of these records. The records themselves are read when needed (`Holdings.expect`).
+start reads only the headers of these records. The records themselves are read when needed (`RecordSet.register_stored_headers`).
 
 The mark moves over a record when this node has done everything that followed from it, such as an acknowledgement.
 
@@ -26,7 +26,7 @@ from comity.node.store.state_rows import VerifiedProgressRow
 from comity.protocol.limits import PAGE_BYTES_MAX, PAGE_RECORDS_MAX
 from comity.protocol.serialization.envelope import SignedRecord
 
-MARK_EVERY: Final = 500
+WATERMARK_INTERVAL: Final = 500
 """New records after which the mark moves. So a start verifies about as many records again, which takes a moment."""
 _SECRET: Final = b"comity verified feed v2"
 
@@ -72,9 +72,9 @@ class VerifiedFeed:
             yield page
             position += len(page)
 
-    def advance_watermark(self, held: int, is_verified: Callable[[SignedRecord], bool]) -> None:
-        """If `MARK_EVERY` of the `held` records are new, move the mark one page, up to the first unverified record."""
-        if held - self.count < MARK_EVERY:
+    def advance_watermark(self, record_count: int, is_verified: Callable[[SignedRecord], bool]) -> None:
+        """If `WATERMARK_INTERVAL` of the `held` records are new, move the mark one page, up to the first unverified record."""
+        if record_count - self.count < WATERMARK_INTERVAL:
             return
         before = self.count
         for record in takewhile(is_verified, self._read_page(self.count)):
@@ -92,5 +92,5 @@ class VerifiedFeed:
 
 
 def _build_digest_input(record: SignedRecord) -> bytes:
-    """The bytes that stand for a record, as `Store.headers` returns them. The header commits to the body."""
+    """The bytes that stand for a record, as `Store.read_feed_headers` returns them. The header commits to the body."""
     return b"".join((record.id, record.header_bytes, encode_signatures(record)))

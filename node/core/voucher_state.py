@@ -32,9 +32,9 @@ from comity.protocol.limits import VOUCHER_S
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
-CARRIED: Final = b"versions that are made from a crossing with a voucher"
+VOUCHED_VERSIONS_KEY: Final = b"versions that are made from a crossing with a voucher"
 """Finds them in the store. It is longer than any subject in a header, so a report does not take it for a change."""
-LACKS_KEPT_MAX: Final = 4_096
+MISSING_REASONS_MAX: Final = 4_096
 """Crossings for which the node remembers why they have no voucher."""
 
 
@@ -46,24 +46,24 @@ class VoucherState:
     """
 
     def __init__(self) -> None:
-        self.arrived: Counter[str] = Counter()
-        self._lacks: OrderedDict[bytes, Cause] = OrderedDict()
+        self.arrival_counts: Counter[str] = Counter()
+        self._missing_reasons: OrderedDict[bytes, Cause] = OrderedDict()
 
     def count_record(self, record: AnyRecord) -> None:
         if record.is_adverse() or record.header.kind in ("transition", "voucher"):
-            self.arrived["adverse" if record.is_adverse() else record.header.kind] += 1
+            self.arrival_counts["adverse" if record.is_adverse() else record.header.kind] += 1
 
     def set_missing_reason(self, entry: bytes, cause: Cause | None) -> None:
         """Remember why a crossing has no voucher, or forget it."""
-        self._lacks.pop(entry, None)
+        self._missing_reasons.pop(entry, None)
         if cause is not None:
-            self._lacks[entry] = cause
-        if len(self._lacks) > LACKS_KEPT_MAX:
-            self._lacks.popitem(last=False)
+            self._missing_reasons[entry] = cause
+        if len(self._missing_reasons) > MISSING_REASONS_MAX:
+            self._missing_reasons.popitem(last=False)
 
     def get_intent_causes(self, core: BaseCore, intent: VerifiedRecord[Intent]) -> tuple[Cause, ...]:
         """Why this node has not got the vouchers that an intent needs of it."""
-        inputs = core.holdings.get_all(intent.body.collect_input_ids(), MaterializationRecord)
+        inputs = core.record_set.get_all(intent.body.collect_input_ids(), MaterializationRecord)
         return self.get_missing_voucher_causes(
             core, inputs, collect_voucher_keys(intent, intent.body.classes)
         )
@@ -75,52 +75,55 @@ class VoucherState:
         keys: Iterable[VoucherKey] = (),
     ) -> tuple[Cause, ...]:
         """Why versions that this organization has carried, and some more crossings, have no voucher in force."""
-        reasons, recognised = {key: self._lacks.get(key[2]) for key in keys}, get_active_recognitions(core)
+        reasons, recognized = (
+            {key: self._missing_reasons.get(key[2]) for key in keys},
+            get_active_recognitions(core),
+        )
         own = {(v.body.intent, v.body.asset) for v in versions if v.member == core.identity.member}
-        for made_by, asset in own if recognised else ():
-            if (intent := core.holdings.get(made_by, Intent)) is not None:
+        for intent_id, asset in own if recognized else ():
+            if (intent := core.record_set.get(intent_id, Intent)) is not None:
                 lost = (
                     None
-                    if get_crossing_slots(core, made_by)
+                    if get_crossing_slots(core, intent_id)
                     else Cause("crossing_lost", parameters={"asset": asset})
                 )
                 for key in collect_voucher_keys(intent, list_groups_with_ancestors(intent.body, asset)):
-                    reasons[key] = self._lacks.get(key[2], lost)
-        known = {key: cause for key, cause in reasons.items() if cause is not None and key[1] in recognised}
-        held = find_covering_vouchers(core.holdings, known, core.clock.now())
-        return merge_reasons(tuple(cause for key, cause in known.items() if key not in held))
+                    reasons[key] = self._missing_reasons.get(key[2], lost)
+        known = {key: cause for key, cause in reasons.items() if cause is not None and key[1] in recognized}
+        vouchers = find_covering_vouchers(core.record_set, known, core.clock.now())
+        return merge_reasons(tuple(cause for key, cause in known.items() if key not in vouchers))
 
 
 def get_active_recognitions(core: BaseCore) -> dict[bytes, Recognition]:
-    governance = core.holdings.get_governance()
+    governance = core.record_set.get_governance()
     return governance.get_active_recognitions(core.clock.now()) if governance is not None else {}
 
 
 def list_recognized_source_cores(core: C) -> list[C]:
     """The node's other coalitions that a coalition recognises, if the organization takes part in both."""
-    recognised, cores = get_active_recognitions(core), core.coalitions
-    beside = (
-        cores.list_other_cores(core) if recognised and cores.get_membership_status(core) == "member" else ()
+    recognized, cores = get_active_recognitions(core), core.coalitions
+    other_cores = (
+        cores.list_other_cores(core) if recognized and cores.get_membership_status(core) == "member" else ()
     )
     return [
         other
-        for other in beside
-        if other.coalition in recognised and cores.get_membership_status(other) == "member"
+        for other in other_cores
+        if other.coalition in recognized and cores.get_membership_status(other) == "member"
     ]
 
 
 def iter_inputs_to_vouch(
-    core: BaseCore, lower: BaseCore, intent: VerifiedRecord[Intent], groups: Iterable[PartitionGroup]
+    core: BaseCore, source_core: BaseCore, intent: VerifiedRecord[Intent], groups: Iterable[PartitionGroup]
 ) -> Iterator[VoucherCandidate]:
     """The crossings from a coalition into some classes of an own intent, if the node still knows their versions."""
-    behind = get_crossing_slots(core, intent.id)
+    slots_by_origin = get_crossing_slots(core, intent.id)
     for group in groups:
         for crossing in group.crossings:
-            if crossing.vouched is not None and crossing.vouched.coalition == lower.coalition:
+            if crossing.vouched is not None and crossing.vouched.coalition == source_core.coalition:
                 versions = sorted(
                     i
-                    for slot in behind.get(crossing.origin, ())
-                    for i in lower.holdings.get_committed_version_ids(slot)
+                    for slot in slots_by_origin.get(crossing.origin, ())
+                    for i in source_core.record_set.get_committed_version_ids(slot)
                 )
                 if compute_origin_digest(core.coalition, versions) == crossing.origin:
                     yield VoucherCandidate(
@@ -132,10 +135,10 @@ def find_owners_without_consent(
     core: BaseCore, newest: VerifiedRecord[MaterializationRecord], recipient: str
 ) -> list[str]:
     """The owners that no longer agree to a crossing into an own version, or own ancestors that a recipient lacks."""
-    holdings, ahead, seen = core.holdings, [newest], {newest.id}
+    record_set, stack, seen = core.record_set, [newest], {newest.id}
     steps: dict[tuple[bytes, str], bool] = {}
-    while ahead:
-        version = ahead.pop()
+    while stack:
+        version = stack.pop()
         state = version.header.governance
         if (
             state is None
@@ -143,15 +146,15 @@ def find_owners_without_consent(
             or not any(map(is_placeholder_owner, state.owners))
         ):
             continue
-        if version is newest or not was_exported_to(holdings, version, recipient):
+        if version is newest or not was_exported_to(record_set, version, recipient):
             steps[version.body.intent, version.body.asset] = state.vouched
-            ahead += holdings.get_all(set(version.body.inputs) - seen, MaterializationRecord)
+            stack += record_set.get_all(set(version.body.inputs) - seen, MaterializationRecord)
             seen.update(version.body.inputs)
     withdrawn: set[str] = set()
-    for (made_by, asset), is_vouched in steps.items():
+    for (intent_id, asset), is_vouched in steps.items():
         # Without a voucher, owners that are members here never had to agree.
-        exempt = [newest.member] if is_vouched else holdings.epoch.members
-        for intent in holdings.get_all([made_by], Intent):
+        exempt = [newest.member] if is_vouched else record_set.epoch.members
+        for intent in record_set.get_all([intent_id], Intent):
             for group in list_groups_with_ancestors(intent.body, asset):
                 owners = {o for c in group.crossings if c.vouched for o in c.vouched.state.owners}
                 withdrawn.update(
@@ -168,38 +171,38 @@ def _has_owner_consent(
     if is_placeholder_owner(owner):
         return (
             is_placeholder_owner(owner, core.coalition)
-            or keys == find_covering_vouchers(core.holdings, keys, now).keys()
+            or keys == find_covering_vouchers(core.record_set, keys, now).keys()
         )
     return allows_transfer_into(core, owner, group.asset, intent.body.purpose)
 
 
 def allows_transfer_into(core: BaseCore, owner: str, asset: str, purpose: str) -> bool:
     """Whether an owner agrees now, in any coalition of the node, that its data cross into an asset of this one."""
-    wanted = (owner, core.coalition, asset, purpose, core.clock.now())
-    return any(allows_transfer(other.holdings, *wanted) for other in core.coalitions)
+    transfer = (owner, core.coalition, asset, purpose, core.clock.now())
+    return any(allows_transfer(other.record_set, *transfer) for other in core.coalitions)
 
 
 def index_for_voucher_renewal(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> None:
     """Let the node find an own version again if vouchers have to be renewed for it."""
     is_own = version.member == core.identity.member
-    intent = core.holdings.get(version.body.intent, Intent) if is_own else None
+    intent = core.record_set.get(version.body.intent, Intent) if is_own else None
     groups = (group for group in intent.body.classes if group.asset == version.body.asset) if intent else ()
     if intent is not None and collect_voucher_keys(intent, groups):
-        core.store.index_under_subject(CARRIED, version.id)
+        core.store.index_under_subject(VOUCHED_VERSIONS_KEY, version.id)
 
 
 def load_stored_vouchers(core: BaseCore) -> None:
     """Hold the stored vouchers that may still count. Their headers may be later than their statements."""
-    for member in core.holdings.epoch.members:
-        core.holdings.admit(
+    for member in core.record_set.epoch.members:
+        core.record_set.admit(
             core.store.find_by_kind("voucher", member=member, since=core.clock.now() - 2 * VOUCHER_S)
         )
 
 
-def send_vouchers(core: BaseCore, members: Iterable[str], brought: Iterable[SignedRecord] = ()) -> None:
+def send_vouchers(core: BaseCore, members: Iterable[str], already_sent: Iterable[SignedRecord] = ()) -> None:
     """Offer the own vouchers in force. They are not in the governance log, so no peer pulls them."""
-    known = {record.id for record in brought}
-    own = iter_valid_vouchers(core.holdings, core.identity.member, core.clock.now())
+    known = {record.id for record in already_sent}
+    own = iter_valid_vouchers(core.record_set, core.identity.member, core.clock.now())
     core.send_records((voucher.record.record for voucher in own if voucher.record.id not in known), members)
 
 
@@ -207,5 +210,5 @@ def send_missing_vouchers(core: BaseCore, vote: SignedRecord, attached: Iterable
     """If an own vote needs a voucher, offer the requester those that its ask did not bring."""
     if VOUCHER.encode() in (vote.body_bytes or b""):
         send_vouchers(
-            core, (intent.member for intent in core.holdings.get_all(vote.header.subject, Intent)), attached
+            core, (intent.member for intent in core.record_set.get_all(vote.header.subject, Intent)), attached
         )

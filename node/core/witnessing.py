@@ -34,16 +34,16 @@ from comity.protocol.exchange.frames import (
     encode_frame,
 )
 
-LOOK_EVERY_S: Final = 3.0
+POLL_INTERVAL_S: Final = 3.0
 """Seconds between two looks at the log. A record does not wake this task, so that it costs a decision nothing."""
-ANSWER_S: Final = 10.0
+RESPONSE_TIMEOUT_S: Final = 10.0
 """The time that a witness has for its answer."""
-AT_STOP_S: Final = 2.0
+SHUTDOWN_TIMEOUT_S: Final = 2.0
 """The time that witnesses have for the last checkpoint of a node that stops."""
-ASKS_FIRST_S: Final = 60.0
+STARTUP_GRACE_S: Final = 60.0
 """Seconds after a start in which a node signs no checkpoint, unless all witnesses have answered."""
-SILENT: Final = "the witness is not responding"
-_REFUSALS: Final = {
+NO_RESPONSE_MESSAGE: Final = "the witness is not responding"
+_REFUSAL_MESSAGES: Final = {
     "frame_wrong": "the witness runs a version of Comity that does not support cosigning",
     "certificate_ended": "the witness reports that this node's certificate is no longer valid",
 }
@@ -82,28 +82,28 @@ class _PeerWitness:
             old_root,
             await service.call(list_cosigned_notes, service.core),
         )
-        data = await service.send_peer_request(self.node, encode_frame(frame), ANSWER_S)
+        data = await service.send_peer_request(self.node, encode_frame(frame), RESPONSE_TIMEOUT_S)
         return (
             await service.call(parse_peer_witness_reply, service.core, self.node, data)
             if data is not None
-            else SILENT
+            else NO_RESPONSE_MESSAGE
         )
 
 
 def parse_peer_witness_reply(core: CoalitionCore, node: str, data: bytes) -> WitnessReply:
     """Read the answer of a member's node."""
     try:
-        answer = decode_response(data)
+        response = decode_response(data)
     except DecodeError:
         return WitnessReply(problem="the witness's response cannot be parsed")
-    if not isinstance(answer, CosignatureFrame):
-        code = answer.code if isinstance(answer, ProblemFrame) else ""
-        return WitnessReply(problem=_REFUSALS.get(code, ""))
+    if not isinstance(response, CosignatureFrame):
+        code = response.code if isinstance(response, ProblemFrame) else ""
+        return WitnessReply(problem=_REFUSAL_MESSAGES.get(code, ""))
     keys = [
         build_cosigner_verifier(node, certificate.key)
         for certificate in list_valid_node_certificates(core, node)
     ]
-    return WitnessReply(keys, answer.line, answer.held, size=0)
+    return WitnessReply(keys, response.line, response.held, size=0)
 
 
 class WitnessTask:
@@ -119,18 +119,18 @@ class WitnessTask:
     ) -> None:
         self._service, self._core, self._log = service, service.core, service.core.log
         self._outside, self._by_partners = outside, by_partners
-        self._begun = self._core.clock.monotonic()
-        self._answered: set[str] = set()
-        self._asked_at: dict[str, float] = {}
-        self._turns: dict[str, trio.Lock] = {}
-        self._greeted = trio.Event()
-        service.greeting = self._on_peer_connected
+        self._started_at = self._core.clock.monotonic()
+        self._responded: set[str] = set()
+        self._requested_at: dict[str, float] = {}
+        self._witness_locks: dict[str, trio.Lock] = {}
+        self._first_response_event = trio.Event()
+        service.on_peer_connected = self._on_peer_connected
         self._log.witnesses = self._get_witness_problems
 
     def _get_witness_problems(self) -> dict[str, str]:
-        reached = {witness.name for witness in self._list_reachable_witnesses()}
+        reachable = {witness.name for witness in self._list_reachable_witnesses()}
         return {
-            name: self._log.problems.get(name, "") if name in reached else SILENT
+            name: self._log.problems.get(name, "") if name in reachable else NO_RESPONSE_MESSAGE
             for name in self.list_witness_names()
         }
 
@@ -150,12 +150,16 @@ class WitnessTask:
     def list_witness_names(self) -> list[str]:
         """The names of all witnesses, whether they can be reached or not. Runs in the worker's thread."""
         now, own = self._core.clock.now(), self._core.identity.member
-        held = (
+        valid_certificates = (
             record
             for s in self._list_witness_services()
-            for record in list_valid_certificates(s.core.holdings, now)
+            for record in list_valid_certificates(s.core.record_set, now)
         )
-        nodes = {record.body.node.removeprefix("spiffe://") for record in held if record.member != own}
+        nodes = {
+            record.body.node.removeprefix("spiffe://")
+            for record in valid_certificates
+            if record.member != own
+        }
         return [*sorted(nodes), *(witness.name for witness in self._outside)]
 
     def _list_reachable_witnesses(self) -> list[Witness]:
@@ -168,16 +172,16 @@ class WitnessTask:
 
     def _sign_checkpoint_if_due(self, *, at_once: bool = False) -> None:
         """Sign a checkpoint if one is due, but not before the witnesses could show that the disk was set back."""
-        has_waited = self._core.clock.monotonic() >= self._begun + ASKS_FIRST_S
+        has_waited = self._core.clock.monotonic() >= self._started_at + STARTUP_GRACE_S
         may_sign = not self._core.is_disk_reverted and (
-            has_waited or self._answered.issuperset(self.list_witness_names())
+            has_waited or self._responded.issuperset(self.list_witness_names())
         )
         if may_sign and self._log.sign_checkpoint(at_once=at_once):
-            self._asked_at.clear()
+            self._requested_at.clear()
 
     def _is_awaiting_reply(self, name: str) -> bool:
         """Whether a witness still has to answer, or to cosign the newest checkpoint."""
-        return name not in self._answered or name in self._log.problems or self._log.needs_cosignature(name)
+        return name not in self._responded or name in self._log.problems or self._log.needs_cosignature(name)
 
     def _sign_and_pick_witnesses(self) -> list[tuple[Witness, bool]]:
         """The witnesses to ask now, each with whether it gets the checkpoint. Idle peers still compare notes."""
@@ -185,81 +189,91 @@ class WitnessTask:
         now, due = self._core.clock.monotonic(), list[tuple[Witness, bool]]()
         for witness in self._list_reachable_witnesses():
             # The pauses are short after a start, when a peer may still lack the certificate of a new key.
-            at = self._asked_at.get(witness.name)
-            if at is None or now > at + min(SIGN_EVERY_S, at - self._begun):
-                self._asked_at[witness.name] = now
+            at = self._requested_at.get(witness.name)
+            if at is None or now > at + min(SIGN_EVERY_S, at - self._started_at):
+                self._requested_at[witness.name] = now
                 due.append((witness, self._is_awaiting_reply(witness.name)))
-        return [(witness, offers) for witness, offers in due if offers or isinstance(witness, _PeerWitness)]
+        return [
+            (witness, send_checkpoint)
+            for witness, send_checkpoint in due
+            if send_checkpoint or isinstance(witness, _PeerWitness)
+        ]
 
     async def run(self) -> None:
         """Sign checkpoints and have them cosigned, until cancelled. A slow witness delays no other."""
         async with trio.open_nursery() as nursery:
             while True:
-                self._greeted = trio.Event()
-                for witness, offers in await self._service.call(self._sign_and_pick_witnesses):
-                    nursery.start_soon(partial(self._contact_witness, witness, offers=offers))
-                with trio.move_on_after(LOOK_EVERY_S):
-                    await self._greeted.wait()
+                self._first_response_event = trio.Event()
+                for witness, send_checkpoint in await self._service.call(self._sign_and_pick_witnesses):
+                    nursery.start_soon(
+                        partial(self._contact_witness, witness, send_checkpoint=send_checkpoint)
+                    )
+                with trio.move_on_after(POLL_INTERVAL_S):
+                    await self._first_response_event.wait()
 
     async def _on_peer_connected(self, node: str) -> None:
         """Ask a node that has connected. This comes before its records are read, and so before this node votes."""
-        await self._request_cosignatures(lambda name: name == node.removeprefix("spiffe://"), ANSWER_S)
+        await self._request_cosignatures(
+            lambda name: name == node.removeprefix("spiffe://"), RESPONSE_TIMEOUT_S
+        )
 
     async def refresh_cosignatures(self) -> dict[str, str]:
         """For a report: have all records cosigned now. Returns each witness with its problem, or an empty text."""
         await self._request_cosignatures(
-            lambda name: name not in self._answered and name not in self._log.problems, ANSWER_S
+            lambda name: name not in self._responded and name not in self._log.problems, RESPONSE_TIMEOUT_S
         )
         await self._service.call(
             lambda: self._core.is_disk_reverted or self._log.sign_checkpoint(at_once=True)
         )
-        asked = await self._request_cosignatures(lambda _: True, ANSWER_S)
+        contacted = await self._request_cosignatures(lambda _: True, RESPONSE_TIMEOUT_S)
         names = await self._service.call(self.list_witness_names)
-        return {name: self._log.problems.get(name, "") if name in asked else SILENT for name in names}
+        return {
+            name: self._log.problems.get(name, "") if name in contacted else NO_RESPONSE_MESSAGE
+            for name in names
+        }
 
     async def publish_final_checkpoint(self) -> None:
         """Sign the last checkpoint of a node that stops, and offer it to the witnesses."""
         await self._service.call(partial(self._sign_checkpoint_if_due, at_once=True))
-        await self._request_cosignatures(self._log.needs_cosignature, AT_STOP_S)
+        await self._request_cosignatures(self._log.needs_cosignature, SHUTDOWN_TIMEOUT_S)
 
-    async def _request_cosignatures(self, wanted: Callable[[str], bool], within_s: float) -> set[str]:
+    async def _request_cosignatures(self, should_contact: Callable[[str], bool], within_s: float) -> set[str]:
         """Offer the newest checkpoint to some of the witnesses in reach. Returns their names."""
         chosen = await self._service.call(
-            lambda: [w for w in self._list_reachable_witnesses() if wanted(w.name)]
+            lambda: [w for w in self._list_reachable_witnesses() if should_contact(w.name)]
         )
 
         async def contact_with_timeout(witness: Witness) -> None:
             with trio.move_on_after(within_s) as limit:
-                await self._contact_witness(witness, offers=True)
+                await self._contact_witness(witness, send_checkpoint=True)
             if limit.cancelled_caught:
-                self._log.problems[witness.name] = SILENT
+                self._log.problems[witness.name] = NO_RESPONSE_MESSAGE
 
         async with trio.open_nursery() as nursery:
             for witness in chosen:
                 nursery.start_soon(contact_with_timeout, witness)
         return {witness.name for witness in chosen}
 
-    async def _contact_witness(self, witness: Witness, *, offers: bool) -> None:
-        async with self._turns.setdefault(witness.name, trio.Lock()):
+    async def _contact_witness(self, witness: Witness, *, send_checkpoint: bool) -> None:
+        async with self._witness_locks.setdefault(witness.name, trio.Lock()):
             await self._service.run_and_log_errors(
-                witness.name, partial(self._exchange_checkpoint, witness, offers=offers)
+                witness.name, partial(self._exchange_checkpoint, witness, send_checkpoint=send_checkpoint)
             )
 
-    async def _exchange_checkpoint(self, witness: Witness, *, offers: bool) -> None:
+    async def _exchange_checkpoint(self, witness: Witness, *, send_checkpoint: bool) -> None:
         """Send the newest checkpoint, and once more if the witness knows another size than this node thought."""
         name, call, core = witness.name, self._service.call, self._core
         for _ in range(2):
-            request, old_root = (await call(self._log.build_cosign_request, name) if offers else None) or (
-                None,
-                b"",
-            )
+            request, old_root = (
+                await call(self._log.build_cosign_request, name) if send_checkpoint else None
+            ) or (None, b"")
             reply = await witness.request_cosignature(self._log.origin, request, old_root)
             if isinstance(reply, str):
                 self._log.problems[name] = reply
                 return
-            own = await call(list_node_certificates, core, core.identity.node)
-            if not await call(self._log.process_witness_reply, name, request, reply, own):
+            own_certificates = await call(list_node_certificates, core, core.identity.node)
+            if not await call(self._log.process_witness_reply, name, request, reply, own_certificates):
                 break
-        if name not in self._answered:
-            self._answered.add(name)
-            self._greeted.set()
+        if name not in self._responded:
+            self._responded.add(name)
+            self._first_response_event.set()

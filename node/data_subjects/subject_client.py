@@ -27,7 +27,7 @@ from comity.node.client.subject_index_schemas import (
 )
 from comity.node.data_subjects.subject_index import SubjectSet, build_subject_index
 
-PART_BYTES: Final = 2 * 1_048_576
+CHUNK_BYTES: Final = 2 * 1_048_576
 """Bytes of an index in one request. In base64 they are less than the node takes."""
 
 
@@ -39,13 +39,13 @@ def upload_subject_index(
     Raises:
         NodeError: the node does not keep it.
     """
-    answer = client._post("/v1/subject-keys", IndexKeyRequest(start, partition), IndexKeyResponse)
+    response = client._post("/v1/subject-keys", IndexKeyRequest(start, partition), IndexKeyResponse)
     index = build_subject_index(
-        subjects, answer.salt, bytes.fromhex(answer.key), secrets.token_hex(16) * salted
+        subjects, response.salt, bytes.fromhex(response.key), secrets.token_hex(16) * salted
     )
     digest = hashlib.sha256(index).hexdigest()
-    for offset in range(0, len(index), PART_BYTES):
-        part = IndexPartRequest(start, digest, len(index), offset, index[offset : offset + PART_BYTES])
+    for offset in range(0, len(index), CHUNK_BYTES):
+        part = IndexPartRequest(start, digest, len(index), offset, index[offset : offset + CHUNK_BYTES])
         client._post("/v1/subject-indexes", part, IndexPartResponse)
     return digest
 
@@ -56,9 +56,9 @@ def fetch_permit_values(client: NodeClient, intent: str) -> PermitValues:
     Raises:
         NodeError: the node lacks one.
     """
-    form = msgspec.json.encode(PermitValuesRequest(intent))
+    request = msgspec.json.encode(PermitValuesRequest(intent))
     return _decode_response(
-        client._request_bytes("POST", "/v1/values", form, bytes_max=VALUES_BYTES_MAX), PermitValues
+        client._request_bytes("POST", "/v1/values", request, bytes_max=VALUES_BYTES_MAX), PermitValues
     )
 
 

@@ -22,26 +22,26 @@ from uuid import UUID
 
 import msgspec
 
-from comity.node.client.permit_values import LISTED_BYTES, LISTED_MAX
+from comity.node.client.permit_values import LIST_ENTRIES_MAX, LIST_HASH_BYTES
 
 HASH_BYTES: Final = 32
 SUBJECTS_MAX: Final = 10_000_000
 """Subjects of one version. The step has all of them in memory."""
-HEADING_BYTES_MAX: Final = 4_096
+HEADER_BYTES_MAX: Final = 4_096
 """The first line of an index, with the longest name of a column."""
-INDEX_BYTES_MAX: Final = HEADING_BYTES_MAX + SUBJECTS_MAX * HASH_BYTES
-_EXACT: Final = 2**53
+INDEX_BYTES_MAX: Final = HEADER_BYTES_MAX + SUBJECTS_MAX * HASH_BYTES
+_FLOAT_EXACT_LIMIT: Final = 2**53
 """From this value on, a float no longer tells one whole number from the next."""
-_WHOLE: Final = re.compile(r"-?[0-9]+\.0+|-?[0-9](\.[0-9]+)?e\+[0-9]{1,2}")
+_INTEGRAL_FLOAT: Final = re.compile(r"-?[0-9]+\.0+|-?[0-9](\.[0-9]+)?e\+[0-9]{1,2}")
 """The ways in which a CSV file writes a whole number of a column of floats."""
-_GROUPED: Final = re.compile(r"[+-]?[1-9][0-9]{0,2}([,'\u2019_ ])[0-9]{3}(\1[0-9]{3})*(\.0*|,00?)?")
+_GROUPED_DIGITS: Final = re.compile(r"[+-]?[1-9][0-9]{0,2}([,'\u2019_ ])[0-9]{3}(\1[0-9]{3})*(\.0*|,00?)?")
 _NUMBER: Final = re.compile(
     r"[+-]?(0|[1-9][0-9]{0,40})(\.[0-9]{0,40}(e[+-]?[0-9]{1,2})?|e[+-][0-9]{1,2}|,00?)?"
 )
 """A number without leading zeros. `12e3` is left out, because it is more often a code."""
 _UUID: Final = re.compile(r"(?:urn:)?(?:uuid:)?[{(]?([0-9a-f]{8}(?:-?[0-9a-f]{4}){4}[0-9a-f]{8})[})]?")
 _UUID_DIGITS: Final = 32
-SPELLING: Final = bytes(HASH_BYTES - LISTED_BYTES)
+NORMALIZED_ENTRY_SUFFIX: Final = bytes(HASH_BYTES - LIST_HASH_BYTES)
 """The end of an entry that is not the hash of a subject, but that of its plain spelling."""
 
 
@@ -72,14 +72,14 @@ def canonicalize_subject(value: object) -> str | None:
     """
     if isinstance(value, str):
         text = unicodedata.normalize("NFC", value.strip())
-        return (canonicalize_subject(Decimal(text)) or text) if _WHOLE.fullmatch(text) else text
+        return (canonicalize_subject(Decimal(text)) or text) if _INTEGRAL_FLOAT.fullmatch(text) else text
     if isinstance(value, (int, UUID)):
         return None if isinstance(value, bool) else str(value)
     if isinstance(value, (float, Decimal)):
         number = Decimal(value)
         if number.is_nan():
             return ""
-        is_exact = number.is_finite() and (isinstance(value, Decimal) or abs(value) < _EXACT)
+        is_exact = number.is_finite() and (isinstance(value, Decimal) or abs(value) < _FLOAT_EXACT_LIMIT)
         return str(int(number)) if is_exact and number == int(number) else None
     return "" if value is None else None
 
@@ -94,11 +94,11 @@ def normalize_spelling(text: str) -> str:
     if not text.isascii():
         # Through capitals, because the Turkish letter without a dot has no other way to `i`.
         text = unicodedata.normalize("NFKC", unicodedata.normalize("NFKC", text).upper().casefold())
-        seen = (char for char in text if unicodedata.category(char) != "Cf")
-        text = "".join(str(unicodedata.decimal(char, char)) for char in seen)
+        visible_chars = (char for char in text if unicodedata.category(char) != "Cf")
+        text = "".join(str(unicodedata.decimal(char, char)) for char in visible_chars)
         text = unicodedata.normalize("NFKC", text).replace("i\u0307", "i").replace("\u2212", "-")
     text = " ".join(text.lower().split())
-    if grouped := _GROUPED.fullmatch(text):
+    if grouped := _GROUPED_DIGITS.fullmatch(text):
         text = text[: grouped.start(3) if grouped[3] else None].replace(grouped[1], "")
     if not text.isalnum() and _NUMBER.fullmatch(text):
         text = canonicalize_subject(Decimal(text.replace(",", "."))) or text
@@ -114,26 +114,26 @@ def build_subject_index(subjects: SubjectSet, salt: str, key: bytes, nonce: str 
     """The index of a version, under the key that the node has derived from `salt`."""
     pseudonyms = any(text.startswith("p_") and len(text) == len("p_") + HASH_BYTES for text in subjects.texts)
     # A longer index cannot be a list.
-    spellings = len(subjects.texts) <= LISTED_MAX
-    others = set(map(normalize_spelling, subjects.texts if spellings else ())).difference(subjects.texts)
+    spellings = len(subjects.texts) <= LIST_ENTRIES_MAX
+    normalized = set(map(normalize_spelling, subjects.texts if spellings else ())).difference(subjects.texts)
     entries = [hash_subject(key, text) for text in subjects.texts]
-    entries += (hash_subject(key, text)[:LISTED_BYTES] + SPELLING for text in others)
-    heading = msgspec.json.encode(
+    entries += (hash_subject(key, text)[:LIST_HASH_BYTES] + NORMALIZED_ENTRY_SUFFIX for text in normalized)
+    header = msgspec.json.encode(
         IndexHeader(subjects.column, salt, hash_subject(key, "").hex(), pseudonyms, spellings, nonce)
     )
-    return heading + b"\n" + b"".join(sorted(entries))
+    return header + b"\n" + b"".join(sorted(entries))
 
 
-def parse_index_header(begins: bytes) -> IndexHeader | None:
+def parse_index_header(prefix: bytes) -> IndexHeader | None:
     """The heading in the first bytes of an index; None if they have none."""
     try:
-        return msgspec.json.decode(begins.partition(b"\n")[0], type=IndexHeader)
+        return msgspec.json.decode(prefix.partition(b"\n")[0], type=IndexHeader)
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
 
 
 def has_subject(index: mmap.mmap, key: bytes, text: str) -> bool:
     """Whether an index has a subject, by a binary search."""
-    places, wanted = range(index.find(b"\n") + 1, len(index), HASH_BYTES), hash_subject(key, text)
-    first = bisect.bisect_left(places, wanted, key=lambda at: index[at : at + HASH_BYTES])
-    return any(index[at : at + HASH_BYTES] == wanted for at in places[first : first + 1])
+    offsets, subject_hash = range(index.find(b"\n") + 1, len(index), HASH_BYTES), hash_subject(key, text)
+    first = bisect.bisect_left(offsets, subject_hash, key=lambda offset: index[offset : offset + HASH_BYTES])
+    return any(index[offset : offset + HASH_BYTES] == subject_hash for offset in offsets[first : first + 1])

@@ -29,7 +29,7 @@ def get_start_of_day(core: CoalitionCore) -> int:
 
 def list_suspension_end_times(core: CoalitionCore, credential: AnyRecord) -> list[int]:
     """The ends of the suspensions of a credential."""
-    adverse = core.holdings.list_adverse_records({credential.id})
+    adverse = core.record_set.list_adverse_records({credential.id})
     return [record.body.until for record in adverse if isinstance(record.body, Suspension)]
 
 
@@ -41,7 +41,7 @@ def get_active_suspension_end(core: CoalitionCore, credential: VerifiedRecord[Cr
 def split_read_write_patterns(member: str, patterns: Iterable[str]) -> tuple[list[str], list[str]]:
     """The patterns of a credential as those of assets that it reads, and of assets that it makes."""
     patterns = list(patterns)
-    makes = [pattern for pattern in patterns if not get_extract_source(pattern)]
+    write_patterns = [pattern for pattern in patterns if not get_extract_source(pattern)]
     if any(is_pattern_within(build_extract_id(member, "*/**"), pattern) for pattern in patterns):
-        return ["*/**"], makes
-    return [source for pattern in patterns if (source := get_extract_source(pattern))], makes
+        return ["*/**"], write_patterns
+    return [source for pattern in patterns if (source := get_extract_source(pattern))], write_patterns

@@ -17,7 +17,7 @@ from comity.attestation.authority.signing import compute_key_id
 from comity.attestation.evaluation.approvals import OWN_INTENT, get_approval_credential, verify_approver_chain
 from comity.attestation.policy.engine import expand_class_ancestors
 from comity.attestation.state_machines.supporting_records import get_credential_chain
-from comity.attestation.state_machines.tracked_intent import ENDED
+from comity.attestation.state_machines.tracked_intent import FINAL_STATUSES
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.responses import ApprovalState, ApprovalSummary, StatementAuthor
 from comity.node.core.core import CoalitionCore
@@ -30,7 +30,7 @@ from comity.node.derived_state.revocations import (
     compute_replacement_times,
     get_revocation_status,
 )
-from comity.node.messages.reason_text import NOT_COUNTED, format_cause
+from comity.node.messages.reason_text import INVALID_RECORD_REASONS, format_cause
 from comity.node.store.queries import find_subject_records_per_member
 from comity.protocol.bodies.execution import Intent, Observation
 from comity.protocol.bodies.governance import Credential, PublicKey
@@ -45,12 +45,12 @@ CREDENTIALS_MAX: Final = 16
 members together, in equal shares. A person has one or a few. Each credential is judged for everything that waits."""
 APPROVALS_MAX: Final = 64
 """Approvals by one key that are listed, the newest."""
-WORDS_MAX: Final = 8
+STATEMENTS_PER_PERSON_MAX: Final = 8
 """The newest statements of one person on one intent that are read. A person may have changed their mind that often."""
 PEOPLE_MAX: Final = 16
 """People of one member whose statements on one intent are read: more than are asked for one."""
 
-_WORDS: Final = {
+_REASON_MESSAGES: Final = {
     OWN_INTENT: (
         "someone else must approve this intent, because it was submitted by you, by someone who delegated"
         " to you, or by someone you delegated to"
@@ -65,7 +65,7 @@ _WORDS: Final = {
 }
 """The reasons why the page offers no button to approve, if the judgement has no sentence of its own."""
 
-_STATES: Final[dict[str, ApprovalState]] = {
+_APPROVAL_STATE_BY_REASON: Final[dict[str, ApprovalState]] = {
     "": "counts",
     "withdrawn": "withdrawn",
     "expired": "expired",
@@ -74,7 +74,7 @@ _STATES: Final[dict[str, ApprovalState]] = {
 """The state of an approval, by the reason why it does not count. An approval that counts may still not be enough."""
 
 
-def list_credential_summaries(core: CoalitionCore, public: str) -> Json:
+def list_credential_summaries(core: CoalitionCore, public_key_hex: str) -> Json:
     """The credentials that name a public key, this organization's first, then the newest, each with its state.
 
     Raises:
@@ -94,32 +94,38 @@ def list_credential_summaries(core: CoalitionCore, public: str) -> Json:
             "not_after": record.body.not_after,
             **compute_credential_state(core, record, replaced, now),
         }
-        for record in find_credentials_for_key(core, public)
+        for record in find_credentials_for_key(core, public_key_hex)
     ]
 
 
-def parse_public_key(public: str) -> PublicKey:
+def parse_public_key(public_key_hex: str) -> PublicKey:
     """The Ed25519 key that the page names in 64 hex digits.
 
     Raises:
         Refused: `form_invalid`.
     """
-    return PublicKey(suite="ed25519", value=parse_hex_id(public, "key"))
+    return PublicKey(suite="ed25519", value=parse_hex_id(public_key_hex, "key"))
 
 
-def find_credentials_for_key(core: CoalitionCore, public: str) -> list[VerifiedRecord[Credential]]:
+def find_credentials_for_key(core: CoalitionCore, public_key_hex: str) -> list[VerifiedRecord[Credential]]:
     """The credentials that name a public key, this organization's first, then the newest.
 
     Raises:
         Refused: `form_invalid`.
     """
-    key = parse_public_key(public)
-    of_key = [record for record in core.holdings.list_by_type(Credential) if record.body.key == key]
-    own = core.identity.member
-    mine = select_latest_per_member((record for record in of_key if record.member == own), CREDENTIALS_MAX)
+    key = parse_public_key(public_key_hex)
+    key_credentials = [
+        record for record in core.record_set.list_by_type(Credential) if record.body.key == key
+    ]
+    own_member = core.identity.member
+    own_credentials = select_latest_per_member(
+        (record for record in key_credentials if record.member == own_member), CREDENTIALS_MAX
+    )
     return [
-        *mine,
-        *select_latest_per_member((record for record in of_key if record.member != own), CREDENTIALS_MAX),
+        *own_credentials,
+        *select_latest_per_member(
+            (record for record in key_credentials if record.member != own_member), CREDENTIALS_MAX
+        ),
     ]
 
 
@@ -127,7 +133,7 @@ def find_credentials_for_key(core: CoalitionCore, public: str) -> list[VerifiedR
 
 
 def list_approval_eligibility(
-    core: CoalitionCore, intent: VerifiedRecord[Intent], public: str, wanted: frozenset[str]
+    core: CoalitionCore, intent: VerifiedRecord[Intent], public_key_hex: str, required_classes: frozenset[str]
 ) -> Json:
     """Say for each credential of a key whether its holder's approval of an intent would help now, and if not, why.
 
@@ -146,12 +152,12 @@ def list_approval_eligibility(
             "subject": record.body.subject,
             "classes": list(record.body.classes),
             **compute_credential_state(core, record, replaced, now),
-            "may": not why,
-            "code": why.code if isinstance(why, Cause) else why,
-            "why": _format_ineligibility_message(why, core, intent, record),
+            "may": not reason,
+            "code": reason.code if isinstance(reason, Cause) else reason,
+            "why": _format_ineligibility_message(reason, core, intent, record),
         }
-        for record, why in _iter_credential_blockers(
-            core, intent, find_credentials_for_key(core, public), wanted
+        for record, reason in _iter_credential_blockers(
+            core, intent, find_credentials_for_key(core, public_key_hex), required_classes
         )
     ]
 
@@ -160,25 +166,25 @@ def check_approval_eligibility(
     core: CoalitionCore,
     intent: VerifiedRecord[Intent],
     credentials: Iterable[VerifiedRecord[Credential]],
-    wanted: frozenset[str],
+    required_classes: frozenset[str],
 ) -> tuple[bool, str]:
     """Whether an approval under one of some credentials would help now.
 
     If not, the text says why an approval under the first credential would not help.
     """
-    first = ""
-    for record, why in _iter_credential_blockers(core, intent, credentials, wanted):
-        if not why:
+    first_message = ""
+    for record, reason in _iter_credential_blockers(core, intent, credentials, required_classes):
+        if not reason:
             return True, ""
-        first = first or _format_ineligibility_message(why, core, intent, record)
-    return False, first
+        first_message = first_message or _format_ineligibility_message(reason, core, intent, record)
+    return False, first_message
 
 
 def _iter_credential_blockers(
     core: CoalitionCore,
     intent: VerifiedRecord[Intent],
     credentials: Iterable[VerifiedRecord[Credential]],
-    wanted: frozenset[str],
+    required_classes: frozenset[str],
 ) -> Iterator[tuple[VerifiedRecord[Credential], Cause | str]]:
     """Each credential with the reason why an approval under it would change nothing; empty if it would help."""
     used = {
@@ -186,22 +192,23 @@ def _iter_credential_blockers(
         for record in list_intent_approvals(core, intent)
         if not find_invalid_approval_reason(core, record, intent)
     }
-    closed = _find_intent_closed_reason(core, intent)
+    closed_reason = _find_intent_closed_reason(core, intent)
     for record in credentials:
         yield (
             record,
             "approved"
             if record.id in used
-            else closed or _find_ineligibility_reason(core, intent, record, wanted),
+            else closed_reason or _find_ineligibility_reason(core, intent, record, required_classes),
         )
 
 
 def _find_intent_closed_reason(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
     """The reason why nobody's approval would change anything; empty if an approval may help."""
     # A permitted intent that cannot begin any more is asked for again, and then needs a new approval.
-    if get_intent_status(core, intent) in (*ENDED, "permitted") and not _is_unused_permit_invalidated(
-        core, intent
-    ):
+    if get_intent_status(core, intent) in (
+        *FINAL_STATUSES,
+        "permitted",
+    ) and not _is_unused_permit_invalidated(core, intent):
         return "over"
     return "closed" if core.clock.now() >= intent.body.expires else ""
 
@@ -210,7 +217,7 @@ def _is_unused_permit_invalidated(core: CoalitionCore, intent: VerifiedRecord[In
     """Whether a later record, such as a withdrawn approval, speaks against an unused permit."""
     permit = find_unused_permit(core, intent)
     try:
-        return permit is not None and is_permit_invalidated(core.holdings, intent, permit)
+        return permit is not None and is_permit_invalidated(core.record_set, intent, permit)
     except RequestRefusedError:
         return False
 
@@ -219,13 +226,13 @@ def _find_ineligibility_reason(
     core: CoalitionCore,
     intent: VerifiedRecord[Intent],
     record: VerifiedRecord[Credential],
-    wanted: frozenset[str],
+    required_classes: frozenset[str],
 ) -> Cause | str:
     """The reason why an approval under a credential would change nothing on an open intent; empty if it would help."""
     chain = _validate_approver_chain(core, intent, record.id)
     if not isinstance(chain, CredentialChain):
         return chain
-    return "" if wanted & expand_authority_classes(core, chain.classes) else "not_wanted"
+    return "" if required_classes & expand_authority_classes(core, chain.classes) else "not_wanted"
 
 
 def expand_authority_classes(core: CoalitionCore, classes: Iterable[str]) -> frozenset[str]:
@@ -233,7 +240,7 @@ def expand_authority_classes(core: CoalitionCore, classes: Iterable[str]) -> fro
 
     The approval of a deputy therefore counts as one of the office.
     """
-    governance = core.holdings.get_governance()
+    governance = core.record_set.get_governance()
     entries = governance.taxonomy.classes if governance is not None else ()
     return frozenset(
         expand_class_ancestors(
@@ -245,39 +252,42 @@ def expand_authority_classes(core: CoalitionCore, classes: Iterable[str]) -> fro
 def _validate_approver_chain(
     core: CoalitionCore, intent: VerifiedRecord[Intent], credential: bytes, t: int = 0
 ) -> CredentialChain | Cause | str:
-    governance = core.holdings.get_governance()
+    governance = core.record_set.get_governance()
     if governance is None:
         return "governance_missing"
     t = t or core.clock.now()
     links = [
-        *get_credential_chain(credential, core.holdings),
-        *get_credential_chain(intent.body.credential, core.holdings),
+        *get_credential_chain(credential, core.record_set),
+        *get_credential_chain(intent.body.credential, core.record_set),
     ]
     revoked = {link.id for link in links if get_revocation_status(core, link)}
-    relied = {link.id: link for link in links if link.id not in revoked}
-    if revoked & {link.id for link in get_credential_chain(credential, core.holdings)}:
+    unrevoked_links = {link.id: link for link in links if link.id not in revoked}
+    if revoked & {link.id for link in get_credential_chain(credential, core.record_set)}:
         return "credential_taken_back"
     requester = verify_credential_chain(
-        intent.body.credential, relied, governance.epoch, governance.taxonomy, t
+        intent.body.credential, unrevoked_links, governance.epoch, governance.taxonomy, t
     )
     if not isinstance(requester, CredentialChain):
         return "requester_unknown"
     chain = verify_approver_chain(
-        credential, intent, requester, relied, governance.epoch, governance.taxonomy, t
+        credential, intent, requester, unrevoked_links, governance.epoch, governance.taxonomy, t
     )
     return chain.cause if isinstance(chain, Finding) else chain
 
 
 def _format_ineligibility_message(
-    why: Cause | str, core: CoalitionCore, intent: VerifiedRecord[Intent], record: VerifiedRecord[Credential]
+    reason: Cause | str,
+    core: CoalitionCore,
+    intent: VerifiedRecord[Intent],
+    record: VerifiedRecord[Credential],
 ) -> str:
-    if not why:
+    if not reason:
         return ""
-    if isinstance(why, Cause) and why.code not in _WORDS:
-        return format_cause(why.code, why.parameters) or why.code
-    code = why.code if isinstance(why, Cause) else why
+    if isinstance(reason, Cause) and reason.code not in _REASON_MESSAGES:
+        return format_cause(reason.code, reason.parameters) or reason.code
+    code = reason.code if isinstance(reason, Cause) else reason
     values = {"classes": " or ".join(record.body.classes), "standing": get_intent_status(core, intent)}
-    return _WORDS[code].format_map(values)
+    return _REASON_MESSAGES[code].format_map(values)
 
 
 # Approvals that are held
@@ -288,10 +298,10 @@ def list_intent_approvals(
 ) -> list[VerifiedRecord[Observation]]:
     """The approvals of an intent that are held, the newest first."""
     approvals = (
-        word
-        for words in group_statements_by_person(core, intent)
-        for word in words
-        if word.body.claim == "approval"
+        statement
+        for person_statements in group_statements_by_person(core, intent)
+        for statement in person_statements
+        if statement.body.claim == "approval"
     )
     return sorted(approvals, key=lambda r: (r.header.at, r.id), reverse=True)
 
@@ -305,15 +315,18 @@ def group_statements_by_person(
     """
     members = defaultdict[str, dict[tuple[bytes, bytes], list[SignedRecord]]](lambda: defaultdict(list))
     statements = find_subject_records_per_member(
-        core.store, intent.id, core.holdings.epoch.members, "observation"
+        core.store, intent.id, core.record_set.epoch.members, "observation"
     )
-    for word in sorted(statements, key=_get_recency_sort_key, reverse=True):
-        people, header = members[word.header.member], word.header
+    for statement in sorted(statements, key=_get_recency_sort_key, reverse=True):
+        people, header = members[statement.header.member], statement.header
         person = header.key, header.authority or b""
-        if (person in people or len(people) < PEOPLE_MAX) and len(people[person]) < WORDS_MAX:
-            people[person].append(word)
-    of_people = (words for people in members.values() for words in people.values())
-    return [core.holdings.get_all((word.id for word in words), Observation) for words in of_people]
+        if (person in people or len(people) < PEOPLE_MAX) and len(people[person]) < STATEMENTS_PER_PERSON_MAX:
+            people[person].append(statement)
+    by_person = (person_statements for people in members.values() for person_statements in people.values())
+    return [
+        core.record_set.get_all((statement.id for statement in person_statements), Observation)
+        for person_statements in by_person
+    ]
 
 
 def _get_recency_sort_key(record: SignedRecord) -> tuple[int, bool, bytes]:
@@ -333,7 +346,7 @@ def find_invalid_approval_reason(
     An approval is also `withdrawn` if a credential in the approver's chain was revoked or suspended.
     For a record by which somebody declines, it is the reason why an approval by the same person would not count.
     """
-    links = get_credential_chain(record.authority, core.holdings)
+    links = get_credential_chain(record.authority, core.record_set)
     if get_revocation_status(core, record) or any(get_revocation_status(core, link) for link in links):
         return "withdrawn"
     credential = get_approval_credential(record, intent, t or core.clock.now())
@@ -343,26 +356,28 @@ def find_invalid_approval_reason(
     return "" if isinstance(chain, CredentialChain) else chain
 
 
-def _explain_invalid_approval(why: Cause | str) -> str:
+def _explain_invalid_approval(reason: Cause | str) -> str:
     """Say why an approval does not count, for readers who did not give it."""
-    code = why.code if isinstance(why, Cause) else why
-    sentence = NOT_COUNTED.get(code) or _WORDS.get(code)
-    return sentence or (format_cause(code, why.parameters) if isinstance(why, Cause) else "") or code
+    code = reason.code if isinstance(reason, Cause) else reason
+    message = INVALID_RECORD_REASONS.get(code) or _REASON_MESSAGES.get(code)
+    return message or (format_cause(code, reason.parameters) if isinstance(reason, Cause) else "") or code
 
 
 def build_approval_summary(
     core: CoalitionCore, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent]
 ) -> ApprovalSummary:
-    why = find_invalid_approval_reason(core, record, intent)
+    reason = find_invalid_approval_reason(core, record, intent)
     return {
         "approval": record.id.hex(),
         "intent": intent.id.hex(),
         **summarize_record_author(core, record),
         "not_after": record.body.not_after,
         "realm": record.header.realm,
-        "state": _STATES.get(why, "does not count") if isinstance(why, str) else "does not count",
-        "reason": why.code if isinstance(why, Cause) else why,
-        "why": _explain_invalid_approval(why),
+        "state": _APPROVAL_STATE_BY_REASON.get(reason, "does not count")
+        if isinstance(reason, str)
+        else "does not count",
+        "reason": reason.code if isinstance(reason, Cause) else reason,
+        "why": _explain_invalid_approval(reason),
     }
 
 
@@ -381,8 +396,8 @@ def summarize_record_author(core: CoalitionCore, record: AnyRecord) -> Statement
 
 def get_signing_credential(core: CoalitionCore, record: AnyRecord) -> Credential | None:
     """The credential under which a record was signed; None if it is not held."""
-    held = core.holdings.get(record.authority, Credential)
-    return held.body if held is not None else None
+    credential_record = core.record_set.get(record.authority, Credential)
+    return credential_record.body if credential_record is not None else None
 
 
 def get_signer_name(core: CoalitionCore, record: AnyRecord) -> str:
@@ -390,25 +405,25 @@ def get_signer_name(core: CoalitionCore, record: AnyRecord) -> str:
     return getattr(get_signing_credential(core, record), "subject", record.member)
 
 
-def list_approvals_by_key(core: CoalitionCore, public: str) -> Json:
+def list_approvals_by_key(core: CoalitionCore, public_key_hex: str) -> Json:
     """The newest approvals that a key has signed, each with its intent and assets, and whether there are older ones.
 
     Raises:
         Refused: `form_invalid`.
     """
-    signer = compute_key_id(parse_public_key(public))
-    members = {record.member for record in find_credentials_for_key(core, public)}
+    signer = compute_key_id(parse_public_key(public_key_hex))
+    members = {record.member for record in find_credentials_for_key(core, public_key_hex)}
     rows: list[Json] = []
     for member in sorted(members):
         for observation in iter_recent_records(core, "observation", member):
             if observation.header.key != signer or observation.header.outcome != "approved":
                 continue
-            record = core.holdings.get(observation.id, Observation)
-            asked = core.holdings.get(next(iter(observation.header.subject), None), Intent)
-            if record is None or asked is None:
+            record = core.record_set.get(observation.id, Observation)
+            intent = core.record_set.get(next(iter(observation.header.subject), None), Intent)
+            if record is None or intent is None:
                 continue
             if len(rows) == APPROVALS_MAX:
                 return {"approvals": rows, "older": True}
-            assets = sorted({group.asset for group in asked.body.classes})
-            rows.append(build_approval_summary(core, record, asked) | {"assets": assets})
+            assets = sorted({group.asset for group in intent.body.classes})
+            rows.append(build_approval_summary(core, record, intent) | {"assets": assets})
     return {"approvals": rows, "older": False}

@@ -27,7 +27,7 @@ def require_governance(core: CoalitionCore) -> Governance:
     Raises:
         Refused: `governance_missing`.
     """
-    governance = core.holdings.get_governance()
+    governance = core.record_set.get_governance()
     if governance is None:
         raise RequestRefusedError(
             "governance_missing", "This node has not received the current taxonomy or policies yet.", 503

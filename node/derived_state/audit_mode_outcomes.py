@@ -36,7 +36,7 @@ class AuditModeOutcome(msgspec.Struct, frozen=True):
         since: when it was first seen, in whole seconds since 1970.
         noted: the exact time of the newest run. Equal for all reasons of one run.
         state: the governance state that the asset would have had.
-        policy: the policy by which it was judged, as `policy_in_force` names it.
+        policy: the policy by which it was judged, as `compute_active_policy_digest` names it.
         own_store: whether a store of the project keeps the asset. A table there keeps its columns.
         unclassed: the declared columns that no policy lists, and that no class has reached.
         contacts: the columns whose values look personal, each with the kind of its values.
@@ -83,7 +83,7 @@ def decode_audit_mode_outcome(row: ObservationRow) -> AuditModeOutcome:
 
 def compute_active_policy_digest(core: CoalitionCore) -> str:
     """A name for the taxonomy and the policies in force. Under another name, steps may be judged otherwise."""
-    epoch = core.holdings.epoch.body
+    epoch = core.record_set.epoch.body
     return sha256(encode([epoch.taxonomy, *epoch.policies])).hex()
 
 

@@ -13,7 +13,7 @@ from comity.protocol.bodies.control_changes import get_int_parameter
 from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.limits import NAME_BYTES_MAX
 
-_PIECES: Final = tuple(f"patterns_{letter}" for letter in "abcdefghijkl")
+_PATTERN_PARAMETERS: Final = tuple(f"patterns_{letter}" for letter in "abcdefghijkl")
 """The parameters that hold the patterns of `audit_mode`. An observation has 16 parameters, and the rest are numbers."""
 
 
@@ -32,9 +32,16 @@ class AuditModeScope(NamedTuple):
         """The parameters of the records that state this. `more` is the number of records that follow."""
         text = " ".join(quote(pattern, safe="*/!") for pattern in self.patterns)
         pieces = [text[at : at + NAME_BYTES_MAX] for at in range(0, len(text), NAME_BYTES_MAX)]
-        parts = [pieces[at : at + len(_PIECES)] for at in range(0, len(pieces) or 1, len(_PIECES))]
+        parts = [
+            pieces[at : at + len(_PATTERN_PARAMETERS)]
+            for at in range(0, len(pieces) or 1, len(_PATTERN_PARAMETERS))
+        ]
         return [
-            {**dict(zip(_PIECES, part, strict=False)), "others": self.others, "more": len(parts) - number}
+            {
+                **dict(zip(_PATTERN_PARAMETERS, part, strict=False)),
+                "others": self.others,
+                "more": len(parts) - number,
+            }
             for number, part in enumerate(parts, start=1)
         ]
 
@@ -43,7 +50,7 @@ def parse_audit_mode_records(parts: Iterable[Mapping[str, Parameter]]) -> Iterat
     """For the parameters of each `audit_mode` record in a log: the state, or None if the next record continues it."""
     text = ""
     for part in parts:
-        text += "".join(str(part.get(name, "")) for name in _PIECES)
+        text += "".join(str(part.get(name, "")) for name in _PATTERN_PARAMETERS)
         if part.get("more"):
             yield None
         else:

@@ -14,46 +14,46 @@ from weakref import WeakKeyDictionary
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.revocations import get_revocation_status
 from comity.protocol.bodies.governance import Credential
-from comity.protocol.decision_inputs.execution_modes import APART
+from comity.protocol.decision_inputs.execution_modes import ISOLATED_ENVIRONMENTS
 from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def get_default_credential_id(core: CoalitionCore) -> bytes | None:
     """The credential of runs that name none: the one that the settings name, or the newest that fits."""
-    named = core.identity.automation
-    if named and core.coalitions.find_core_with_record(named, core) is core:
-        return resolve_renewed_credential(core, named)
+    configured = core.identity.automation
+    if configured and core.coalitions.find_core_with_record(configured, core) is core:
+        return resolve_renewed_credential(core, configured)
     return _find_own_automation_credential(core)
 
 
 def resolve_renewed_credential(core: CoalitionCore, credential: bytes) -> bytes:
     """A credential; or, after its end, the one that continues it for the same key. So settings outlast a renewal."""
-    record = core.holdings.get(credential, Credential)
+    record = core.record_set.get(credential, Credential)
     if record is None or core.clock.now() < record.body.not_after or get_revocation_status(core, record):
         return credential
     same_key = (
-        other for other in core.holdings.list_by_type(Credential) if other.body.key == record.body.key
+        other for other in core.record_set.list_by_type(Credential) if other.body.key == record.body.key
     )
-    later = (
+    successors = (
         other for other in same_key if other.body.previous == credential and other.member == record.member
     )
-    newest = max(later, key=lambda other: (other.header.at, other.header.number), default=None)
+    newest = max(successors, key=lambda other: (other.header.at, other.header.number), default=None)
     return resolve_renewed_credential(core, newest.id) if newest is not None else credential
 
 
 def find_last_automation_credential(core: CoalitionCore) -> VerifiedRecord[Credential] | None:
     """The credential of runs that name none; or, if there is none, the newest that has ended and was not revoked."""
     automations, now = _get_automation_credentials(core), core.clock.now()
-    ended = (r for r in automations.for_production or automations.records if r.body.not_after <= now)
-    in_use = core.holdings.get(get_default_credential_id(core), Credential)
-    return in_use or next((record for record in ended if not get_revocation_status(core, record)), None)
+    expired = (r for r in automations.for_production or automations.records if r.body.not_after <= now)
+    in_use = core.record_set.get(get_default_credential_id(core), Credential)
+    return in_use or next((record for record in expired if not get_revocation_status(core, record)), None)
 
 
 def get_default_environment(core: CoalitionCore) -> str:
     """The realm in which runs that name no credential work. Requests that name no realm are shown its versions."""
     credential = get_default_credential_id(core)
-    record = core.holdings.get(credential, Credential)
+    record = core.record_set.get(credential, Credential)
     return get_credential_environment(record.body) if record is not None else PRODUCTION
 
 
@@ -62,9 +62,9 @@ def is_isolated_environment(core: CoalitionCore, realm: str) -> bool:
 
     If an organization has never given a credential for production, its previews are not apart: they replace nothing.
     """
-    if realm == PRODUCTION or realm in APART:
+    if realm == PRODUCTION or realm in ISOLATED_ENVIRONMENTS:
         return realm != PRODUCTION
-    credentials = (r for r in core.holdings.list_by_type(Credential) if r.member == core.identity.member)
+    credentials = (r for r in core.record_set.list_by_type(Credential) if r.member == core.identity.member)
     return any(PRODUCTION in record.body.realms for record in credentials)
 
 
@@ -78,9 +78,9 @@ def find_preview_credential(core: CoalitionCore, preview: str) -> bytes | None:
     return _find_latest_valid_credential(
         core,
         (
-            held
-            for held in _get_automation_credentials(core).records
-            if get_credential_environment(held.body) == preview
+            record
+            for record in _get_automation_credentials(core).records
+            if get_credential_environment(record.body) == preview
         ),
     )
 
@@ -110,28 +110,28 @@ class _AutomationCredentials:
     revoked: set[bytes] = field(default_factory=set[bytes])
 
 
-_chosen: Final[WeakKeyDictionary[CoalitionCore, _AutomationCredentials]] = WeakKeyDictionary()
+_credential_cache: Final[WeakKeyDictionary[CoalitionCore, _AutomationCredentials]] = WeakKeyDictionary()
 """A coalition has thousands of credentials after some years, and every step asks for the one of its node."""
 
 
 def _get_automation_credentials(core: CoalitionCore) -> _AutomationCredentials:
-    state, identity = core.holdings.state, core.identity
-    known = _chosen.get(core, _AutomationCredentials())
-    if known.count != state.count("credential"):
+    state, identity = core.record_set.state, core.identity
+    cached = _credential_cache.get(core, _AutomationCredentials())
+    if cached.count != state.count("credential"):
         records = [
             record
-            for record in core.holdings.list_by_type(Credential)
+            for record in core.record_set.list_by_type(Credential)
             if record.member == identity.member
             and record.body.subject_kind == "automation"
-            and record.body.key == identity.author.signer.public_key
+            and record.body.key == identity.signing_identity.signer.public_key
         ]
         records.sort(key=lambda r: (r.header.at, r.header.number, r.id), reverse=True)
         for_production = tuple(record for record in records if PRODUCTION in record.body.realms)
-        known = _AutomationCredentials(
-            state.count("credential"), tuple(records), for_production, known.revoked
+        cached = _AutomationCredentials(
+            state.count("credential"), tuple(records), for_production, cached.revoked
         )
-        _chosen[core] = known
-    return known
+        _credential_cache[core] = cached
+    return cached
 
 
 def _find_latest_valid_credential(
@@ -139,17 +139,19 @@ def _find_latest_valid_credential(
 ) -> bytes | None:
     """The newest credential in force. One with a class that the taxonomy lacks would be refused, so it comes last."""
     now, revoked = core.clock.now(), _get_automation_credentials(core).revoked
-    governance = core.holdings.get_governance()
-    known = {entry.name for entry in governance.taxonomy.classes} if governance is not None else set[str]()
-    refused: bytes | None = None
+    governance = core.record_set.get_governance()
+    known_classes = (
+        {entry.name for entry in governance.taxonomy.classes} if governance is not None else set[str]()
+    )
+    fallback: bytes | None = None
     for record in newest_first:
         if record.id in revoked or not record.body.not_before <= now < record.body.not_after:
             continue
         state = get_revocation_status(core, record)
         if state == "revoked":
             revoked.add(record.id)
-        elif not state and known.issuperset(record.body.classes):
+        elif not state and known_classes.issuperset(record.body.classes):
             return record.id
-        elif not state and refused is None:
-            refused = record.id
-    return refused
+        elif not state and fallback is None:
+            fallback = record.id
+    return fallback

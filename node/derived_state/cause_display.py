@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from comity.node.client.json_values import plain_term
+from comity.node.client.json_values import reason_to_json
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.responses import VoteCause
 from comity.node.client.step_schemas import CodedReason
@@ -17,9 +17,15 @@ from comity.node.messages.escaping import escape_inline
 from comity.protocol.bodies.outcome import Cause, OutcomeKind
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
-_MODES: Final[Mapping[str, OutcomeKind]] = {"refuses": OutcomeKind.REFUSE, "defers": OutcomeKind.DEFER}
+_OUTCOME_BY_EFFECT: Final[Mapping[str, OutcomeKind]] = {
+    "refuses": OutcomeKind.REFUSE,
+    "defers": OutcomeKind.DEFER,
+}
 """By the effect of one of Comity's own causes: the mode that it leads to."""
-_STOPPED: Final[Mapping[str, OutcomeKind]] = {"refuse": OutcomeKind.REFUSE, "defer": OutcomeKind.DEFER}
+_BLOCKING_OUTCOMES: Final[Mapping[str, OutcomeKind]] = {
+    "refuse": OutcomeKind.REFUSE,
+    "defer": OutcomeKind.DEFER,
+}
 """By an outcome that does not let the step run: the mildest mode of a cause that leads to it."""
 
 
@@ -34,44 +40,50 @@ def select_causes_to_display(
         epoch: that of the vote. Its rules may have had other sentences than those in force.
     """
     ranked = rank_causes_by_outcome(core, causes)
-    mildest = _STOPPED.get(outcome, OutcomeKind.EXECUTE)
+    mildest = _BLOCKING_OUTCOMES.get(outcome, OutcomeKind.EXECUTE)
     is_empty = any(cause.code == "extent_empty" for _, cause in ranked)
 
-    def is_relevant_cause(mode: OutcomeKind, cause: Cause) -> bool:
+    def is_relevant_cause(outcome_kind: OutcomeKind, cause: Cause) -> bool:
         return (
-            mode is OutcomeKind.EXECUTE
-            or mode.rank <= mildest.rank
+            outcome_kind is OutcomeKind.EXECUTE
+            or outcome_kind.rank <= mildest.rank
             or (is_empty and "columns" in cause.parameters)
         )
 
-    sentences = core.holdings.get_rule_descriptions(epoch) if epoch else core.get_rule_explanations()
-    shown = [cause for mode, cause in ranked if is_relevant_cause(mode, cause)] or [
+    explanations = core.record_set.get_rule_descriptions(epoch) if epoch else core.get_rule_explanations()
+    selected = [cause for outcome_kind, cause in ranked if is_relevant_cause(outcome_kind, cause)] or [
         cause for _, cause in ranked
     ]
-    forms = (convert_cause_to_reason(cause, sentences) for cause in shown)
-    return [_explain_empty_output(form, shown) if form.code == "extent_empty" else form for form in forms]
+    reasons = (convert_cause_to_reason(cause, explanations) for cause in selected)
+    return [
+        _explain_empty_output(reason, selected) if reason.code == "extent_empty" else reason
+        for reason in reasons
+    ]
 
 
-def _explain_empty_output(form: CodedReason, causes: Sequence[Cause]) -> CodedReason:
+def _explain_empty_output(reason: CodedReason, causes: Sequence[Cause]) -> CodedReason:
     """Add the withheld columns and a remedy. The cause's own sentence is frozen, because reports contain it."""
     names = {name for cause in causes for name in str(cause.parameters.get("columns", "")).split(",") if name}
     if not names:
-        return form
+        return reason
     columns = format_truncated_list([escape_inline(unescape_column_name(name)) for name in sorted(names)])
-    message = f"{form.message}. The withheld columns include {columns}"
+    message = f"{reason.message}. The withheld columns include {columns}"
     if any(cause.code == "personal_kept" or "column_classes" in cause.parameters for cause in causes):
         message += (
             ". If SQL in this step or upstream extracts these columns from a whole-row struct or JSON"
             " value, each one inherits the classes of the entire row. Select the columns by name instead,"
             " and deduplicate with row_number()"
         )
-    return replace(form, message=message)
+    return replace(reason, message=message)
 
 
 def annotate_causes_with_outcomes(core: CoalitionCore, causes: Iterable[CodedReason]) -> list[VoteCause]:
     """Causes for programs, each with the outcome that its rule asks for."""
-    modes = get_rule_outcomes(core)
-    return [{**plain_term(cause), "mode": str(modes.get((cause.rule, cause.code), ""))} for cause in causes]
+    rule_outcomes = get_rule_outcomes(core)
+    return [
+        {**reason_to_json(cause), "mode": str(rule_outcomes.get((cause.rule, cause.code), ""))}
+        for cause in causes
+    ]
 
 
 def rank_causes_by_outcome(core: CoalitionCore, causes: Iterable[Cause]) -> list[tuple[OutcomeKind, Cause]]:
@@ -79,12 +91,12 @@ def rank_causes_by_outcome(core: CoalitionCore, causes: Iterable[Cause]) -> list
 
     The mode is *execute* if a cause only explains, or if its rule is not in force any more.
     """
-    modes = get_rule_outcomes(core)
+    rule_outcomes = get_rule_outcomes(core)
 
     def get_outcome_kind(cause: Cause) -> OutcomeKind:
         page = find_catalog_entry(cause.code, "cause")
-        return modes.get(
-            (cause.rule, cause.code), _MODES.get(page.effect if page else "", OutcomeKind.EXECUTE)
+        return rule_outcomes.get(
+            (cause.rule, cause.code), _OUTCOME_BY_EFFECT.get(page.effect if page else "", OutcomeKind.EXECUTE)
         )
 
     return sorted(((get_outcome_kind(cause), cause) for cause in causes), key=lambda pair: pair[0].rank)

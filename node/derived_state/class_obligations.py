@@ -12,8 +12,8 @@ from comity.protocol.decision_inputs.value_obligations import add_class_keys_to_
 
 def add_column_keys_to_obligations(permitted: PermittedGroup) -> list[Obligation]:
     """Only an output without declared columns gets keys. The state of declared columns lacks the withheld columns."""
-    classed = () if permitted.group.columns else permitted.claim.state.column_classes
+    classified = () if permitted.group.columns else permitted.claim.state.column_classes
     return [
-        add_class_keys_to_obligation(obligation, classed, permitted.group.asset)
+        add_class_keys_to_obligation(obligation, classified, permitted.group.asset)
         for obligation in permitted.claim.obligations
     ]

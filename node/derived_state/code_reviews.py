@@ -27,7 +27,7 @@ from comity.attestation.evaluation.reviews import (
     is_person,
 )
 from comity.attestation.state_machines.supporting_records import get_credential_chain
-from comity.attestation.state_machines.tracked_intent import UNDECIDED
+from comity.attestation.state_machines.tracked_intent import UNDECIDED_STATUSES
 from comity.node.client.code_schemas import AssetCode, CodeChanges, CodeStatement, StatementState
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.step_schemas import CodedReason, ParameterValue
@@ -60,31 +60,34 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 PATHS_MAX: Final = 10
 """Paths of one kind of change that are named. More do not fit into a sentence."""
-ASSETS_TOLD_MAX: Final = 3
+ASSETS_LISTED_MAX: Final = 3
 """Assets whose changes a need names. A held run gets its answer anew every second."""
-EARLIER_MAX: Final = 16
+EARLIER_STATEMENTS_MAX: Final = 16
 """Statements that name exactly one asset, and that are read to find its last review."""
 
-_PROBLEMS: Final = {
+_PROBLEM_MESSAGES: Final = {
     BY_AGENT: "agents cannot review code",
     OWN_CODE: "the reviewer is an author of this code, or shares a delegation or a key with an author",
     OWN_INTENT: "the reviewer is the requester, or shares a delegation or a key with the requester",
 }
-_CHANGES: Final = ("changed", "added", "removed")
+_CHANGE_KINDS: Final = ("changed", "added", "removed")
 
 
 def validate_credential_chain(core: CoalitionCore, credential: bytes | None) -> CredentialChain | str:
     """The chain of a credential, or the reason why nothing counts under it now."""
-    links, governance = get_credential_chain(credential, core.holdings), core.holdings.get_governance()
+    links, governance = get_credential_chain(credential, core.record_set), core.record_set.get_governance()
     if governance is None:
         return "this node has not received the active policy yet"
     if state := next(filter(None, (get_revocation_status(core, link) for link in links)), ""):
         return f"the credential was {state}"
-    if core.holdings.sets_aside(credential or b""):
-        return f"the credential predates a restore that has not been confirmed yet ({core.restored.command})"
-    relied = {link.id: link for link in links}
+    if core.record_set.is_set_aside(credential or b""):
+        return (
+            "the credential predates a restore that has not been confirmed yet"
+            f" ({core.restore_state.confirm_command})"
+        )
+    links_by_id = {link.id: link for link in links}
     chain = verify_credential_chain(
-        credential or b"", relied, governance.epoch, governance.taxonomy, core.clock.now()
+        credential or b"", links_by_id, governance.epoch, governance.taxonomy, core.clock.now()
     )
     return (
         chain
@@ -99,7 +102,7 @@ def _evaluate_statement(
     """The state of a statement for any asset, with the chain of its signer or the reason why it does not count."""
     if get_revocation_status(core, record):
         return "withdrawn", "it was withdrawn"
-    if core.holdings.sets_aside(record.id):
+    if core.record_set.is_set_aside(record.id):
         return "does not count", "it predates a restore, so a later withdrawal may have been lost"
     if core.clock.now() >= record.body.not_after:
         return "ended", f"it expired on {format_utc_timestamp(record.body.not_after)}"
@@ -112,7 +115,7 @@ def build_statement_summary(
 ) -> CodeStatement:
     """A statement for people. `problem` is the reason why it does not count for one asset."""
     state, chain = _evaluate_statement(core, record)
-    kinds = {link.body.subject_kind for link in get_credential_chain(record.authority, core.holdings)}
+    kinds = {link.body.subject_kind for link in get_credential_chain(record.authority, core.record_set)}
     return {
         "record": record.id.hex(),
         "claim": record.body.claim,
@@ -131,9 +134,9 @@ def satisfies_review_need(
     core: CoalitionCore, member: str, classes: Iterable[str], need: CodedReason, *, by_person: bool
 ) -> bool:
     """Whether a review is of the class and of the member that a need names. CI speaks for no member."""
-    wanted = need.parameters
-    return ("class" not in wanted or wanted["class"] in expand_authority_classes(core, classes)) and (
-        "member" not in wanted or (by_person and wanted["member"] == member)
+    required = need.parameters
+    return ("class" not in required or required["class"] in expand_authority_classes(core, classes)) and (
+        "member" not in required or (by_person and required["member"] == member)
     )
 
 
@@ -143,9 +146,9 @@ def diff_file_lists(
     """The paths in which two sources differ; None if the lists of one are unknown."""
     if old is None or new is None:
         return None
-    before, now = read_file_digests(core, old, new), read_file_digests(core, new, old)
-    changed = sorted(path for path in before.keys() & now.keys() if before[path] != now[path])
-    added, removed = sorted(now.keys() - before.keys()), sorted(before.keys() - now.keys())
+    before, after = read_file_digests(core, old, new), read_file_digests(core, new, old)
+    changed = sorted(path for path in before.keys() & after.keys() if before[path] != after[path])
+    added, removed = sorted(after.keys() - before.keys()), sorted(before.keys() - after.keys())
     more = sum(len(paths[PATHS_MAX:]) for paths in (changed, added, removed))
     return CodeChanges(
         changed=changed[:PATHS_MAX], added=added[:PATHS_MAX], removed=removed[:PATHS_MAX], more=more
@@ -153,7 +156,7 @@ def diff_file_lists(
 
 
 def diff_source_versions(core: CoalitionCore, asset: str, old: bytes, new: bytes) -> CodeChanges | None:
-    """As `changes_in`, for two sources of an asset by their digests."""
+    """As `diff_file_lists`, for two sources of an asset by their digests."""
     return diff_file_lists(
         core, find_stored_file_lists(core, asset, old), find_stored_file_lists(core, asset, new)
     )
@@ -161,8 +164,10 @@ def diff_source_versions(core: CoalitionCore, asset: str, old: bytes, new: bytes
 
 def format_code_changes(changes: CodeChanges) -> str:
     """Changes in words, such as `changed a.py; added b.py`."""
-    paths = zip(_CHANGES, (changes["changed"], changes["added"], changes["removed"]), strict=True)
-    phrases = [f"{kind} {', '.join(map(quote_if_needed, some))}" for kind, some in paths if some]
+    paths = zip(_CHANGE_KINDS, (changes["changed"], changes["added"], changes["removed"]), strict=True)
+    phrases = [
+        f"{kind} {', '.join(map(quote_if_needed, kind_paths))}" for kind, kind_paths in paths if kind_paths
+    ]
     return "; ".join(phrases) + (f"; {changes['more']} more files differ" if changes["more"] else "")
 
 
@@ -184,11 +189,11 @@ class CodeReviewState:
     asset: str
     source: bytes | None
     intent: VerifiedRecord[Intent] | None = None
-    given: FileListsByDigest | None = None
+    checkout_lists: FileListsByDigest | None = None
 
     @cached_property
     def file_lists(self) -> FileListsByDigest | None:
-        return self.given or find_stored_file_lists(self.core, self.asset, self.source or b"")
+        return self.checkout_lists or find_stored_file_lists(self.core, self.asset, self.source or b"")
 
     @cached_property
     def statements(self) -> list[VerifiedRecord[Observation]]:
@@ -208,7 +213,7 @@ class CodeReviewState:
     @cached_property
     def _requester_chain(self) -> CredentialChain | None:
         links = (
-            get_credential_chain(self.intent.body.credential, self.core.holdings)
+            get_credential_chain(self.intent.body.credential, self.core.record_set)
             if self.intent is not None
             else []
         )
@@ -230,8 +235,8 @@ class CodeReviewState:
             )
         if claim == AUTHORED:
             return ""
-        if why := find_reviewer_problem(chain, self.valid_statements, self._requester_chain):
-            return _PROBLEMS[why]
+        if reason := find_reviewer_problem(chain, self.valid_statements, self._requester_chain):
+            return _PROBLEM_MESSAGES[reason]
         realm = intent.header.realm if intent is not None else credential.realms[0]
         purpose = intent.body.purpose if intent is not None else next(iter(credential.purposes), "")
         findings = [
@@ -262,17 +267,23 @@ class CodeReviewState:
         core = self.core
         if self.intent is not None and self.intent.body.run.orchestrator == ORCHESTRATOR:
             return None, None
-        kept = {entry.source: entry.at for entry in core.store.find_all(AssetSourceRow, self.asset)}
-        records = [statement for source in kept for statement in find_statements_for_source(core, source)]
-        records += list_code_statements(core, self.asset, EARLIER_MAX)
-        records.sort(key=lambda r: (r.header.at, max(kept.get(s, 0) for s in r.header.subject)), reverse=True)
+        stored_at = {entry.source: entry.at for entry in core.store.find_all(AssetSourceRow, self.asset)}
+        records = [
+            statement for source in stored_at for statement in find_statements_for_source(core, source)
+        ]
+        records += list_code_statements(core, self.asset, EARLIER_STATEMENTS_MAX)
+        records.sort(
+            key=lambda r: (r.header.at, max(stored_at.get(s, 0) for s in r.header.subject)), reverse=True
+        )
         for record in records:
             sources = record.header.subject
             if self.source in sources or not covers_asset(record.body, self.asset):
                 continue
-            olds = [CodeReviewState(core, self.asset, source) for source in sources if source in kept]
+            earlier_states = [
+                CodeReviewState(core, self.asset, source) for source in sources if source in stored_at
+            ]
             chain = _evaluate_statement(core, record)[1]
-            old = olds[0] if olds else CodeReviewState(core, self.asset, sources[0])
+            old = earlier_states[0] if earlier_states else CodeReviewState(core, self.asset, sources[0])
             row = build_statement_summary(
                 core,
                 record,
@@ -280,7 +291,7 @@ class CodeReviewState:
             )
             if row["state"] in ("counts", "ended") and self._is_matching_review(row, need):
                 known = filter(
-                    None, (diff_file_lists(core, code.file_lists, self.file_lists) for code in olds)
+                    None, (diff_file_lists(core, code.file_lists, self.file_lists) for code in earlier_states)
                 )
                 return row, min(known, key=lambda changes: len(format_code_changes(changes)), default=None)
         return None, None
@@ -298,7 +309,7 @@ class CodeReviewState:
         rows = [build_statement_summary(self.core, record, problems[record.id]) for record in self.statements]
         valid = [signed for signed in self.valid_statements if not problems[signed.record.id]]
         authorships = tuple(signed for signed in valid if signed.is_authorship)
-        writer = self.core.holdings.epoch.find_asset_writer(self.asset) or ""
+        writer = self.core.record_set.epoch.find_asset_writer(self.asset) or ""
         facts = ValidCodeStatements(
             writer, authorships, tuple(signed for signed in valid if not signed.is_authorship)
         ).to_code_facts()
@@ -351,8 +362,10 @@ def list_missing_reviews(
 ) -> list[tuple[PartitionGroup, CodedReason]]:
     """The classes of an intent that need a review, each with that need: by some judgements, or by the own vote."""
     vote = None if judgements else find_own_vote(core, intent.id)
-    judged = zip(intent.body.classes, vote.body.judgements if vote is not None else judgements, strict=False)
-    needs = ((group, need) for group, judgement in judged for need in judgement.outcome.needs)
+    evaluated = zip(
+        intent.body.classes, vote.body.judgements if vote is not None else judgements, strict=False
+    )
+    needs = ((group, need) for group, evaluation in evaluated for need in evaluation.outcome.needs)
     return [(group, convert_need_to_reason(need)) for group, need in needs if need.code == CODE_REVIEW]
 
 
@@ -360,16 +373,22 @@ def find_unreviewed_assets(core: CoalitionCore, intent: VerifiedRecord[Intent]) 
     """The assets that a permit has left out for a review, until they have that review or another request."""
     unreviewed: dict[str, CodedReason] = {}
     at, realm = intent.header.at, intent.header.realm
-    under_way = (
-        tracked.intent for tracked in core.requester.list_active_intents() if tracked.standing in UNDECIDED
+    undecided = (
+        tracked.intent
+        for tracked in core.requester.list_active_intents()
+        if tracked.status in UNDECIDED_STATUSES
     )
-    in_realm = (other.body for other in under_way if other.header.realm == realm)
-    waiting = {(output.asset, output.source) for body in in_realm for output in body.classes}
+    in_environment = (other.body for other in undecided if other.header.realm == realm)
+    waiting = {(output.asset, output.source) for body in in_environment for output in body.classes}
     for group, need in list_missing_reviews(core, intent):
         if (group.asset, group.source) in waiting:
             continue
-        asked = core.store.find_intent_ids(core.coalition, asset=group.asset, member=intent.member, since=at)
-        others = (other for other in core.holdings.get_all(asked, Intent) if other.header.realm == realm)
+        intent_ids = core.store.find_intent_ids(
+            core.coalition, asset=group.asset, member=intent.member, since=at
+        )
+        others = (
+            other for other in core.record_set.get_all(intent_ids, Intent) if other.header.realm == realm
+        )
         if any(other.header.at > at or is_intent_open(core, other) for other in others):
             continue
         code = CodeReviewState(core, group.asset, group.source, intent)
@@ -416,45 +435,49 @@ def _add_review_details(
     core: CoalitionCore,
     intent: VerifiedRecord[Intent],
     need: CodedReason,
-    judgements: Sequence[GroupEvaluation],
-    only: str,
+    evaluations: Sequence[GroupEvaluation],
+    only_asset: str,
 ) -> CodedReason:
-    lacking = [group for group in intent.body.classes if group.asset == only]
-    lacking = lacking or [
-        group for group, lack in list_missing_reviews(core, intent, judgements) if lack == need
+    groups = [group for group in intent.body.classes if group.asset == only_asset]
+    groups = groups or [
+        group
+        for group, missing_review in list_missing_reviews(core, intent, evaluations)
+        if missing_review == need
     ]
-    sources = {group.asset: group.source for group in lacking or intent.body.classes}
+    sources = {group.asset: group.source for group in groups or intent.body.classes}
     codes = [CodeReviewState(core, asset, source, intent) for asset, source in sources.items()][
-        :ASSETS_TOLD_MAX
+        :ASSETS_LISTED_MAX
     ]
     if all(code.source is None for code in codes):
         unknown = "a dry run has no access to the code; to see its reviews, run `comity code show ASSET`"
-        why = unknown if judgements else codes[0].to_summary()["said"]
-        return replace(need, message=f"{need.message} ({why})")
-    shown = [code.to_summary(need) for code in codes]
-    sentences = [f"{format_local_asset_name(core, row['asset'])}: {row['said']}" for row in shown]
+        reason = unknown if evaluations else codes[0].to_summary()["said"]
+        return replace(need, message=f"{need.message} ({reason})")
+    summaries = [code.to_summary(need) for code in codes]
+    descriptions = [f"{format_local_asset_name(core, row['asset'])}: {row['said']}" for row in summaries]
     if len(sources) > len(codes):
-        sentences.append(f"{len(sources) - len(codes)} more assets")
-    held = (record for record in core.holdings.list_by_type(Credential) if "approve" in record.body.actions)
+        descriptions.append(f"{len(sources) - len(codes)} more assets")
+    credentials = (
+        record for record in core.record_set.list_by_type(Credential) if "approve" in record.body.actions
+    )
     chains = (
         chain
-        for record in held
+        for record in credentials
         if isinstance(chain := validate_credential_chain(core, record.id), CredentialChain)
     )
-    able = (chain for chain in chains if is_person(chain) or "class" in need.parameters)
+    eligible = (chain for chain in chains if is_person(chain) or "class" in need.parameters)
     people = sorted(
-        {chain.subject for chain in able if any(code.can_satisfy_need(chain, need) for code in codes)}
+        {chain.subject for chain in eligible if any(code.can_satisfy_need(chain, need) for code in codes)}
     )
-    is_named = judgements or (len(sources) == 1 and intent.body.run.orchestrator != ORCHESTRATOR)
+    uses_asset_name = evaluations or (len(sources) == 1 and intent.body.run.orchestrator != ORCHESTRATOR)
     parameters: dict[str, ParameterValue] = {
         **need.parameters,
-        "review": unescape_asset_names(codes[0].asset) if is_named else intent.id.hex()[:16],
+        "review": unescape_asset_names(codes[0].asset) if uses_asset_name else intent.id.hex()[:16],
         "reviewers": ",".join(people[:PATHS_MAX]),
     }
     if intent.body.run.orchestrator == "comity-exec":
         parameters["of"] = "command"
-    for kind in _CHANGES:
-        if paths := {path for row in shown if row["changes"] for path in row["changes"][kind]}:
+    for kind in _CHANGE_KINDS:
+        if paths := {path for row in summaries if row["changes"] for path in row["changes"][kind]}:
             parameters[kind] = ",".join(sorted(paths))
     detailed = replace(need, parameters=parameters)
     who = (
@@ -463,5 +486,5 @@ def _add_review_details(
         else "no one has a credential to review it yet. Anyone who is issued one can run"
     )
     return replace(
-        detailed, message=f"{need.message} ({'. '.join(sentences)}); {who} `{format_remedy(detailed, '')}`"
+        detailed, message=f"{need.message} ({'. '.join(descriptions)}); {who} `{format_remedy(detailed, '')}`"
     )

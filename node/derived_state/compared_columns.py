@@ -13,7 +13,7 @@ from typing import Final
 from comity.attestation.evaluation.claims import PermittedGroup, list_permitted_groups
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import (
-    EVERY,
+    ALL_COLUMNS_KEY,
     Label,
     find_plain_column_keys,
     get_pattern_column_classes,
@@ -35,7 +35,7 @@ from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS, reso
 from comity.protocol.serialization.name_escaping import escape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
-RECENT_INTENTS: Final = 16
+RECENT_INTENTS_MAX: Final = 16
 """Intents for an asset among which its copies are looked up. Runs in parallel, and refused ones, name none."""
 
 
@@ -69,7 +69,7 @@ def collect_columns_to_compare(core: CoalitionCore, intent: bytes) -> ComparedCo
 
 def _find_latest_column_copies(core: CoalitionCore, asset: str) -> list[ColumnCopy]:
     for intent in core.store.find_intent_ids(
-        core.coalition, asset=asset, member=core.identity.member, limit=RECENT_INTENTS, by_arrival=True
+        core.coalition, asset=asset, member=core.identity.member, limit=RECENT_INTENTS_MAX, by_arrival=True
     ):
         if copies := [copy for copy in load_intent_state(core, intent).column_copies if copy.asset == asset]:
             return copies
@@ -87,19 +87,19 @@ def _iter_classes_to_compare(
 ) -> Iterator[ComparedClass]:
     governance, asset = require_governance(core), output.group.asset
     upgrade = format_upgrade_hint(core.name) if governance.edition < Edition.FIFTH else ""
-    classed = defaultdict[str, set[bytes]](set)
+    classified = defaultdict[str, set[bytes]](set)
     for (name, _), keys in unpack_column_classes(governance, output.claim.state.column_classes).items():
-        classed[name] |= keys
-    for label, read in sorted(_collect_inheritable_classes(core, intent, permit, output).items()):
-        settled = classed[label[0]] | find_plain_column_keys(governance, asset, label)
-        if EVERY not in settled:
-            by_input = {name: _to_sorted_hex(keys) for name, keys in read.items()}
+        classified[name] |= keys
+    for label, keys_read in sorted(_collect_inheritable_classes(core, intent, permit, output).items()):
+        settled = classified[label[0]] | find_plain_column_keys(governance, asset, label)
+        if ALL_COLUMNS_KEY not in settled:
+            by_input = {name: _to_sorted_hex(keys) for name, keys in keys_read.items()}
             yield ComparedClass(label[0], by_input, _to_sorted_hex(settled), upgrade)
-    replacements = (term for term in output.claim.obligations if term.code in REPLACEMENTS)
+    replacements = (obligation for obligation in output.claim.obligations if obligation.code in REPLACEMENTS)
     replaced = {
         compute_column_key(escape_column_name(name))
-        for term in replacements
-        for name in resolve_obligation_columns(term.parameters)
+        for obligation in replacements
+        for name in resolve_obligation_columns(obligation.parameters)
     }
     if replaced:
         plain = _to_sorted_hex(find_plain_column_keys(governance, asset, (REPLACED, asset)))
@@ -113,32 +113,38 @@ def _collect_inheritable_classes(
 ) -> dict[Label, dict[str, set[bytes]]]:
     """For each class that would follow a declared source: the keys of its columns, by input."""
     governance, asset = require_governance(core), output.group.asset
-    read = {label: {ANY_INPUT: keys} for label, keys in get_pattern_column_classes(governance, asset).items()}
+    keys_read = {
+        label: {ANY_INPUT: keys} for label, keys in get_pattern_column_classes(governance, asset).items()
+    }
     waiving = _find_waiving_owners(core, governance, intent.body, permit, asset)
     # The partitions of an asset are mostly alike.
-    kinds = {
-        (holder, version.body.asset, version.body.content.columns, state.column_classes): version
-        for holder, version in iter_permitted_inputs(core, intent, [output])
+    distinct_inputs = {
+        (version_core, version.body.asset, version.body.content.columns, state.column_classes): version
+        for version_core, version in iter_permitted_inputs(core, intent, [output])
         if (state := version.header.governance) is not None
         if not waiving.issuperset(state.owners)
     }
-    for (holder, name, *_), version in kinds.items():
-        for (column_class, origin), keys in compute_column_classes(holder, version).items():
-            label = column_class, origin if holder is core else ""
-            read.setdefault(label, {}).setdefault(name, set()).update(keys)
-    return read
+    for (version_core, name, *_), version in distinct_inputs.items():
+        for (column_class, origin), keys in compute_column_classes(version_core, version).items():
+            label = column_class, origin if version_core is core else ""
+            keys_read.setdefault(label, {}).setdefault(name, set()).update(keys)
+    return keys_read
 
 
 def _find_waiving_owners(
     core: CoalitionCore, governance: Governance, intent: Intent, permit: Permit, asset: str
 ) -> set[str]:
     """The owners who have waived their consent right over an output. No class follows from their data."""
-    relied = (
-        record for ask in core.holdings.get_all([permit.ask], VoteRequest) for record in ask.body.relied
+    dependency_ids = (
+        record
+        for vote_request in core.record_set.get_all([permit.ask], VoteRequest)
+        for record in vote_request.body.relied
     )
-    transitions = {record.id: record for record in core.holdings.get_all(list(relied), Transition)}
-    in_force = find_applicable_transitions(asset, intent.purpose, transitions, governance.epoch, permit.t)
-    return {record.member for record in in_force if record.body.type == "release"}
+    transitions = {record.id: record for record in core.record_set.get_all(list(dependency_ids), Transition)}
+    active_transitions = find_applicable_transitions(
+        asset, intent.purpose, transitions, governance.epoch, permit.t
+    )
+    return {record.member for record in active_transitions if record.body.type == "release"}
 
 
 def _to_sorted_hex(keys: Iterable[bytes]) -> list[str]:

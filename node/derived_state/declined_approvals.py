@@ -13,7 +13,7 @@ from collections.abc import Set as AbstractSet
 from typing import Final
 
 from comity.attestation.evaluation.approvals import DECLINED
-from comity.node.client.json_values import plain_term
+from comity.node.client.json_values import reason_to_json
 from comity.node.client.responses import DeclinedApproval, IntentVotesAndDeclines, ReasonEntry
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
@@ -30,14 +30,14 @@ from comity.node.messages.escaping import quote_if_needed
 from comity.protocol.bodies.execution import Intent, Observation
 from comity.protocol.serialization.verified import VerifiedRecord
 
-AHEAD_S: Final = 300
+CLOCK_SKEW_S_MAX: Final = 300
 """How far a person's clock may be ahead of this node's."""
-SHOWN_MAX: Final = 16
+DECLINES_SHOWN_MAX: Final = 16
 """People who are shown as having declined one intent, the newest first: more than are asked for one."""
 
 
 def list_declined_approvals(
-    core: CoalitionCore, intent: VerifiedRecord[Intent], wanted: AbstractSet[str]
+    core: CoalitionCore, intent: VerifiedRecord[Intent], required_classes: AbstractSet[str]
 ) -> list[DeclinedApproval]:
     """The people who declined to approve an open intent, the newest first: by whom, as what, when, and the reason.
 
@@ -47,35 +47,35 @@ def list_declined_approvals(
     Args:
         wanted: the authority classes whose approval the intent waits for.
     """
-    if not wanted or not is_intent_open(core, intent):
+    if not required_classes or not is_intent_open(core, intent):
         return []
     declines = (
-        _list_declines_since_approval(core, words, intent)
-        for words in group_statements_by_person(core, intent)
+        _list_declines_since_approval(core, statements, intent)
+        for statements in group_statements_by_person(core, intent)
     )
     rows = [_build_decline_summary(core, records) for records in declines if records]
-    entitled = [row for row in rows if wanted & expand_authority_classes(core, row["classes"])]
-    return sorted(entitled, key=lambda row: (row["at"], row["record"]), reverse=True)[:SHOWN_MAX]
+    eligible = [row for row in rows if required_classes & expand_authority_classes(core, row["classes"])]
+    return sorted(eligible, key=lambda row: (row["at"], row["record"]), reverse=True)[:DECLINES_SHOWN_MAX]
 
 
 def _list_declines_since_approval(
-    core: CoalitionCore, words: Iterable[VerifiedRecord[Observation]], intent: VerifiedRecord[Intent]
+    core: CoalitionCore, statements: Iterable[VerifiedRecord[Observation]], intent: VerifiedRecord[Intent]
 ) -> list[VerifiedRecord[Observation]]:
     """The records by which a person has declined since their last approval, the newest first.
 
-    Empty if the person's approval would not count. Records dated more than `AHEAD_S` ahead are skipped, because they
+    Empty if the person's approval would not count. Records dated more than `CLOCK_SKEW_S_MAX` ahead are skipped, because they
     would hide what the person says later.
     """
     declines: list[VerifiedRecord[Observation]] = []
-    latest = core.clock.now() + AHEAD_S
-    for word in words:
-        if word.header.at > latest:
+    latest = core.clock.now() + CLOCK_SKEW_S_MAX
+    for statement in statements:
+        if statement.header.at > latest:
             continue
-        why_not = find_invalid_approval_reason(core, word, intent)
-        if word.body.claim == "approval" and why_not in ("", "expired", "withdrawn"):
+        invalid_reason = find_invalid_approval_reason(core, statement, intent)
+        if statement.body.claim == "approval" and invalid_reason in ("", "expired", "withdrawn"):
             break
-        if word.body.claim == DECLINED and not why_not:
-            declines.append(word)
+        if statement.body.claim == DECLINED and not invalid_reason:
+            declines.append(statement)
     return declines
 
 
@@ -100,21 +100,21 @@ def build_decline_causes(rows: Iterable[DeclinedApproval]) -> list[CodedReason]:
 def _build_decline_cause(row: DeclinedApproval) -> CodedReason:
     subject, classes, member, reason = row["by"], ", ".join(row["classes"]), row["member"], row["reason"]
     # The author may have written anything as the reason. The quotes show where it ends.
-    why = quote_if_needed(reason) if reason else "no reason was given"
+    reason_text = quote_if_needed(reason) if reason else "no reason was given"
     return CodedReason(
         "approval_declined",
         {"subject": subject, "class": classes, "member": member, "reason": reason},
-        message=f"declined by {subject} ({classes} at {member}): {why}",
+        message=f"declined by {subject} ({classes} at {member}): {reason_text}",
     )
 
 
 def summarize_partner_intent(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> IntentVotesAndDeclines:
-    """A partner's intent as `partner_view` shows it, and the people who declined to approve it."""
-    known = summarize_partner_votes(core, intent)
-    rows = list_declined_approvals(core, intent, get_required_approval_classes(known["needs"]))
-    causes = [*known["causes"], *annotate_causes_with_outcomes(core, build_decline_causes(rows))]
-    needs = add_review_details_to_needs(core, intent, (CodedReason(**need) for need in known["needs"]))
-    return {**known, "causes": causes, "needs": list(map(plain_term, needs)), "declined": rows}
+    """A partner's intent as `summarize_partner_votes` shows it, and the people who declined to approve it."""
+    summary = summarize_partner_votes(core, intent)
+    rows = list_declined_approvals(core, intent, get_required_approval_classes(summary["needs"]))
+    causes = [*summary["causes"], *annotate_causes_with_outcomes(core, build_decline_causes(rows))]
+    needs = add_review_details_to_needs(core, intent, (CodedReason(**need) for need in summary["needs"]))
+    return {**summary, "causes": causes, "needs": list(map(reason_to_json, needs)), "declined": rows}
 
 
 def get_required_approval_classes(needs: Iterable[ReasonEntry]) -> frozenset[str]:

@@ -19,7 +19,7 @@ from comity.protocol.decision_inputs.editions import Edition
 
 def supports_device_evidence(core: CoalitionCore) -> bool:
     """Whether a coalition judges by an edition that knows devices, challenges and lock files."""
-    return core.holdings.edition >= Edition.THIRD
+    return core.record_set.edition >= Edition.THIRD
 
 
 def uses_challenges(core: CoalitionCore) -> bool:
@@ -48,7 +48,7 @@ def build_dry_run_assumptions(
 def has_freshness_rule(core: CoalitionCore) -> bool:
     """Whether a rule of the coalition or of an owner may depend on `context.fresh`."""
     texts = [bundle.policy.rules for bundle in core.policies]
-    texts += [record.body.rules for record in core.holdings.list_by_type(OwnerPolicy)]
+    texts += [record.body.rules for record in core.record_set.list_by_type(OwnerPolicy)]
     return any("fresh" in text for text in texts)
 
 
@@ -58,21 +58,21 @@ def build_context_measurement(
     return context.to_context_measurement(sources, with_lock=supports_device_evidence(core))
 
 
-def collect_source_digests(classes: Iterable[PartitionGroup]) -> set[bytes]:
-    return {group.source for group in classes if group.source is not None}
+def collect_source_digests(groups: Iterable[PartitionGroup]) -> set[bytes]:
+    return {group.source for group in groups if group.source is not None}
 
 
 def has_different_evidence(core: CoalitionCore, tracked: TrackedIntent, context: StepMeasurement) -> bool:
     """Whether the evidence of an intent is not the software measurement of this context."""
-    held = tracked.get_attestation()
+    evidence = tracked.get_attestation()
     measured = build_context_measurement(core, context, collect_source_digests(tracked.intent.body.classes))
-    return held is None or (held.body.type, held.body.context) != ("software", measured)
+    return evidence is None or (evidence.body.type, evidence.body.context) != ("software", measured)
 
 
 def needs_fresh_evidence(core: CoalitionCore, tracked: TrackedIntent) -> bool:
     """Whether new evidence would keep an intent fresh, or make it so, for a rule that reads freshness."""
-    held = tracked.get_attestation()
-    is_old = held is not None and core.clock.now() - held.header.at >= (
-        RENEW_S if held.body.challenges else 1
+    evidence = tracked.get_attestation()
+    is_old = evidence is not None and core.clock.now() - evidence.header.at >= (
+        RENEW_S if evidence.body.challenges else 1
     )
     return is_old and uses_challenges(core) and has_freshness_rule(core)

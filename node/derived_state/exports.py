@@ -15,7 +15,7 @@ from comity.attestation.evaluation.inherited_classes import unpack_column_classe
 from comity.attestation.policy.exports import get_export_settings
 from comity.attestation.policy.releases import is_class_within
 from comity.node.client.export_detection import detect_export
-from comity.node.client.export_schemas import EXPORT_KINDS, OUTGOING, REVIEW, ExportKind, ExportTerms
+from comity.node.client.export_schemas import EXPORT_KINDS, OUTGOING, REVIEW_COMMAND, ExportKind, ExportTerms
 from comity.node.client.flag_names import is_contact_flag_name
 from comity.node.client.step_schemas import PermittedOutput
 from comity.node.core.core import CoalitionCore
@@ -34,9 +34,9 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 def get_export_kind(governance: Governance, asset: str) -> ExportKind | None:
     """The kind of export that the policies make of an asset; None if it is none by them."""
-    listed = governance.get_export_allowlist(asset)
-    if listed is not None:
-        return "listed" if listed else "unlisted"
+    allowlist = governance.get_export_allowlist(asset)
+    if allowlist is not None:
+        return "listed" if allowlist else "unlisted"
     if governance.list_exports(asset):
         return "any"
     if is_extract_or_pooling_asset(asset):
@@ -61,16 +61,16 @@ def has_exact_entry(core: CoalitionCore, asset: str) -> bool:
     return any(entry is not None and not has_wildcard(entry.pattern) for entry in entries)
 
 
-def explain_export_indicator(core: CoalitionCore, asset: str, stated: str = "") -> str:
+def explain_export_indicator(core: CoalitionCore, asset: str, declared_indicator: str = "") -> str:
     """Why an asset seems to leave: by a share, as its step has stated, or by its name."""
     if list_sharing_coalitions(core, asset):
         return "it is shared with partners"
-    return stated or detect_export(AssetName.from_id(asset).unescaped_path)
+    return declared_indicator or detect_export(AssetName.from_id(asset).unescaped_path)
 
 
-def is_likely_export_without_entry(core: CoalitionCore, asset: str, stated_sign: str = "") -> bool:
+def is_likely_export_without_entry(core: CoalitionCore, asset: str, declared_indicator: str = "") -> bool:
     """Whether an asset seems to leave, and no coalition of the node has an entry that says whether it does."""
-    if not explain_export_indicator(core, asset, stated_sign):
+    if not explain_export_indicator(core, asset, declared_indicator):
         return False
     if is_extract_or_pooling_asset(asset):
         return False
@@ -92,19 +92,27 @@ def _is_explicit_export_decision(rule: AssetRule) -> bool:
     return "*" not in path or bool(detect_export(path))
 
 
-def get_column_allowlist(core: CoalitionCore, asset: str, stated_sign: str = "") -> tuple[str, ...] | None:
+def get_column_allowlist(
+    core: CoalitionCore, asset: str, declared_indicator: str = ""
+) -> tuple[str, ...] | None:
     """The only columns that an intent may ask for; None if it may ask for any."""
-    governance = core.holdings.get_governance()
-    listed = governance.get_export_allowlist(asset) if governance is not None else None
-    if listed is not None:
-        return listed
+    governance = core.record_set.get_governance()
+    allowlist = governance.get_export_allowlist(asset) if governance is not None else None
+    if allowlist is not None:
+        return allowlist
     return (
-        () if has_closed_policy(core) and is_likely_export_without_entry(core, asset, stated_sign) else None
+        ()
+        if has_closed_policy(core) and is_likely_export_without_entry(core, asset, declared_indicator)
+        else None
     )
 
 
 def build_review_command(core: CoalitionCore) -> str:
-    return REVIEW if core.is_sole_member else f"{REVIEW} --coalition {quote_for_shell(core.name)}"
+    return (
+        REVIEW_COMMAND
+        if core.is_sole_member
+        else f"{REVIEW_COMMAND} --coalition {quote_for_shell(core.name)}"
+    )
 
 
 def build_export_terms(permitted: PermittedGroup, governance: Governance | None) -> ExportTerms | None:
@@ -122,33 +130,35 @@ def build_export_terms(permitted: PermittedGroup, governance: Governance | None)
         return None
     if governance is None:
         return ExportTerms(kind)
-    lines = [get_export_settings(export) for export in governance.list_exports(group.asset)]
-    unsearched = [
+    all_settings = [get_export_settings(export) for export in governance.list_exports(group.asset)]
+    unscanned = [
         name
-        for line in lines
-        for name in (*line.export.plain, *line.export.personal)
-        if all(other.is_exempt_from_scan(name) for other in lines)
+        for settings in all_settings
+        for name in (*settings.export.plain, *settings.export.personal)
+        if all(other.is_exempt_from_scan(name) for other in all_settings)
         # The review proposes `plain` for a boolean flag, and its type could change later.
-        and not (name in line.export.plain and is_contact_flag_name(unescape_column_name(name)))
+        and not (name in settings.export.plain and is_contact_flag_name(unescape_column_name(name)))
     ]
     return ExportTerms(
         kind,
         _find_withheld_personal_columns(permitted, governance) if group.listed else {},
-        sorted(set(map(unescape_column_name, unsearched))),
+        sorted(set(map(unescape_column_name, unscanned))),
         is_whole=len(permitted.list_allowed_columns()) == len(group.columns)
         and not permitted.get_withheld_keys(),
-        withhold=sorted({unescape_column_name(name) for line in lines for name in line.export.withheld}),
+        withhold=sorted(
+            {unescape_column_name(name) for settings in all_settings for name in settings.export.withheld}
+        ),
     )
 
 
 def _find_withheld_personal_columns(permitted: PermittedGroup, governance: Governance) -> dict[str, str]:
     """The listed columns that a claim withholds, and that its state names as personal for that reason."""
-    classed = unpack_column_classes(governance, permitted.claim.state.column_classes)
+    classified = unpack_column_classes(governance, permitted.claim.state.column_classes)
     origins = {
-        key: label[1] for label, keys in sorted(classed.items()) if label[0] == PERSONAL for key in keys
+        key: label[1] for label, keys in sorted(classified.items()) if label[0] == PERSONAL for key in keys
     }
-    own = classed[PERSONAL, permitted.group.asset]
-    group, lines = (
+    own_keys = classified[PERSONAL, permitted.group.asset]
+    group, all_settings = (
         permitted.group,
         list(map(get_export_settings, governance.list_exports(permitted.group.asset))),
     )
@@ -156,11 +166,14 @@ def _find_withheld_personal_columns(permitted: PermittedGroup, governance: Gover
     withheld = [
         name
         for name in list_columns_outside_extent(permitted.claim.extent, group.columns)
-        if not all(line.allows_classified_column(name, [PERSONAL], group.column_notes) for line in lines)
+        if not all(
+            settings.allows_classified_column(name, [PERSONAL], group.column_notes)
+            for settings in all_settings
+        )
     ]
     return {
         unescape_column_name(name): ""
-        if compute_column_key(name) in own
+        if compute_column_key(name) in own_keys
         else origins[compute_column_key(name)]
         for name in withheld
         if compute_column_key(name) in origins
@@ -173,8 +186,8 @@ def add_node_details_to_exports(core: CoalitionCore, outputs: list[PermittedOutp
     if not terms:
         return outputs
     # Another coalition may have narrowed the permit, so its columns are not the list.
-    governance = core.holdings.get_governance()
-    lists = {
+    governance = core.record_set.get_governance()
+    allowlists = {
         asset: governance.get_export_allowlist(asset) if governance is not None else None for asset in terms
     }
     review, shared_in = (
@@ -186,7 +199,7 @@ def add_node_details_to_exports(core: CoalitionCore, outputs: list[PermittedOutp
             export,
             noted=list_profiled_columns(core, asset),
             review=review,
-            decided={review: list(map(unescape_column_name, lists[asset] or ()))}
+            decided={review: list(map(unescape_column_name, allowlists[asset] or ()))}
             if export.has_allowlist
             else {},
             shared_in=shared_in * export.is_scanned_for_pii,
@@ -201,13 +214,13 @@ def merge_export_terms(terms: Sequence[ExportTerms]) -> ExportTerms | None:
     if not terms:
         return None
     first = min(terms, key=lambda export: EXPORT_KINDS.index(export.kind))
-    unsearched = first.unsearched
+    unscanned = first.unsearched
     for export in (export for export in terms if export.is_scanned_for_pii):
-        unsearched = filter_listed_columns(unsearched, export.unsearched)
+        unscanned = filter_listed_columns(unscanned, export.unsearched)
     return replace(
         first,
         personal={name: origin for export in terms for name, origin in export.personal.items()},
-        unsearched=unsearched,
+        unsearched=unscanned,
         decided={review: names for export in terms for review, names in export.decided.items()},
         shared_in=[name for export in terms for name in export.shared_in],
         is_whole=all(export.is_whole for export in terms),
@@ -220,9 +233,15 @@ def list_closed_input_assets(
 ) -> list[str]:
     """The assets of which each version among some inputs was made under a list of columns, in any coalition."""
     closed, others = set[str](), set[str]()
-    for holder, version in inputs:
-        twins = [(holder, version), *holder.coalitions.find_counterpart_records(holder, version)]
-        readings = (find_permitted_partition(twin.body, core.holdings.get) for core, twin in twins)
-        is_listed = any(permitted is not None and permitted.group.listed for permitted in readings)
+    for version_core, version in inputs:
+        counterparts = [
+            (version_core, version),
+            *version_core.coalitions.find_counterpart_records(version_core, version),
+        ]
+        permitted_outputs = (
+            find_permitted_partition(counterpart.body, core.record_set.get)
+            for core, counterpart in counterparts
+        )
+        is_listed = any(permitted is not None and permitted.group.listed for permitted in permitted_outputs)
         (closed if is_listed else others).add(version.body.asset)
     return sorted(closed - others)

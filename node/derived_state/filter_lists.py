@@ -18,7 +18,7 @@ from comity.node.derived_state.versions import was_in_audit_mode
 from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.outcome import Obligation
-from comity.protocol.decision_inputs.value_obligations import LISTS
+from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 
@@ -26,7 +26,7 @@ def require_current_lists_for_copy(core: CoalitionCore, records: Iterable[AnyRec
     """Refuse the copy of a version if a list waits that was applied to it.
 
     Raises:
-        Refused: as `require_lists`.
+        Refused: as `require_current_filter_lists`.
     """
     require_current_filter_lists(
         core, get_filter_list_ids(core, collect_applied_restrictions(core, records)), realm
@@ -36,12 +36,19 @@ def require_current_lists_for_copy(core: CoalitionCore, records: Iterable[AnyRec
 def collect_applied_restrictions(core: CoalitionCore, versions: Iterable[AnyRecord]) -> list[Obligation]:
     """The restrictions of versions, if this organization owns some of their data."""
     states = (state for version in versions if (state := version.header.governance) is not None)
-    return [term for state in states if core.identity.member in state.owners for term in state.restrictions]
+    return [
+        obligation
+        for state in states
+        if core.identity.member in state.owners
+        for obligation in state.restrictions
+    ]
 
 
 def get_filter_list_ids(core: CoalitionCore, obligations: Iterable[Obligation | CodedReason]) -> set[str]:
     return {
-        resolve_asset_id(core, str(term.parameters.get("list"))) for term in obligations if term.code in LISTS
+        resolve_asset_id(core, str(obligation.parameters.get("list")))
+        for obligation in obligations
+        if obligation.code in LIST_FILTERS
     }
 
 
@@ -61,9 +68,9 @@ def find_latest_list_records(
     """The records of the newest version of a list, each with its coalition."""
     heads = find_latest_heads(core.coalitions, resolve_asset_id(core, name), "", realm)
     return [
-        (holder, version)
-        for holder, head in heads.items()
-        for version in holder.holdings.get_all([head], MaterializationRecord)
+        (list_core, version)
+        for list_core, head in heads.items()
+        for version in list_core.record_set.get_all([head], MaterializationRecord)
     ]
 
 
@@ -74,16 +81,19 @@ def require_current_filter_lists(core: CoalitionCore, lists: Collection[str], re
         Refused: `input_without_lineage`, `restore_unconfirmed`.
     """
     if stale := find_lists_affected_by_audit_mode(core, lists, realm):
-        name, is_on = format_local_asset_name(core, stale[0]), core.read_audit_mode().covers(stale[0])
+        name, is_in_audit_mode = (
+            format_local_asset_name(core, stale[0]),
+            core.read_audit_mode().covers(stale[0]),
+        )
         message = (
-            f"The list {name} {'is' if is_on else 'was'} in audit mode, so it may have changed without being"
+            f"The list {name} {'is' if is_in_audit_mode else 'was'} in audit mode, so it may have changed without being"
             " recorded."
         )
-        first = f"run `comity audit-mode end {quote_for_shell(name)}`, then " if is_on else ""
+        first_step = f"run `comity audit-mode end {quote_for_shell(name)}`, then " if is_in_audit_mode else ""
         raise RequestRefusedError(
-            "input_without_lineage", message, 409, f"To fix this, {first}materialize {name} again."
+            "input_without_lineage", message, 409, f"To fix this, {first_step}materialize {name} again."
         )
-    restore = core.restored.find_unconfirmed_restore()
+    restore = core.restore_state.find_unconfirmed_restore()
     if restore is None:
         return
     newest = {name: find_latest_list_records(core, name, realm) for name in sorted(lists)}
@@ -94,5 +104,5 @@ def require_current_filter_lists(core: CoalitionCore, lists: Collection[str], re
     ]
     if old:
         names = format_truncated_list(old)
-        doubt = f"the list{'s' if len(old) > 1 else ''} {names} may have changed since then"
-        raise build_unconfirmed_restore_error(core, doubt, f"Materialize {names} again")
+        concern = f"the list{'s' if len(old) > 1 else ''} {names} may have changed since then"
+        raise build_unconfirmed_restore_error(core, concern, f"Materialize {names} again")

@@ -14,7 +14,7 @@ from comity.node.store.rows import RunRow
 from comity.protocol.errors import StoreError
 from comity.protocol.serialization.identifiers import PRODUCTION
 
-UNHEARD_S_MAX: Final = 86_400
+UNPOLLED_S_MAX: Final = 86_400
 """If the queue does not ask for a run for a day, the run is forgotten: the orchestrator's storage may be gone. If the
 storage still exists, the queue asks for the run again, and it is remembered anew."""
 
@@ -83,8 +83,10 @@ def get_held_run_store(core: CoalitionCore) -> Store:
 
 def list_held_runs(core: CoalitionCore) -> list[HeldRun]:
     """The runs that are held, at most `QUERY_ROWS_MAX`: those that their queues asked for last."""
-    heard = core.clock.now() - UNHEARD_S_MAX
-    return [decode_held_run(row) for row in get_held_run_store(core).list_runs() if row.updated >= heard]
+    polled_since = core.clock.now() - UNPOLLED_S_MAX
+    return [
+        decode_held_run(row) for row in get_held_run_store(core).list_runs() if row.updated >= polled_since
+    ]
 
 
 def find_held_run(core: CoalitionCore, run: str) -> HeldRun | None:

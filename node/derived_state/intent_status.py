@@ -10,8 +10,8 @@ from typing import Final, cast
 
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.evaluation.evaluation_context import Governance
-from comity.attestation.state_machines.tracked_intent import UNDECIDED
-from comity.node.client.json_values import plain_term
+from comity.attestation.state_machines.tracked_intent import UNDECIDED_STATUSES
+from comity.node.client.json_values import reason_to_json
 from comity.node.client.responses import IntentInput, IntentStatus, IntentVotes
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import has_newer_inputs
@@ -29,7 +29,7 @@ from comity.protocol.bodies.execution import (
 )
 from comity.protocol.bodies.outcome import Cause, Need, merge_reasons
 from comity.protocol.serialization.body_decoding import B
-from comity.protocol.serialization.kinds import KIND_OF
+from comity.protocol.serialization.kinds import KIND_BY_BODY_TYPE
 from comity.protocol.serialization.verified import Decision, VerifiedRecord, has_body_type
 
 SEEN: Final = "seen"
@@ -45,8 +45,8 @@ def get_intent_status(core: CoalitionCore, record: VerifiedRecord[Intent]) -> In
     """
     tracked = core.requester.peek(record.id)
     if tracked is not None:
-        has_left = core.identity.member not in core.holdings.epoch.members
-        return "deferred" if has_left and tracked.standing in UNDECIDED else tracked.standing
+        has_left = core.identity.member not in core.record_set.epoch.members
+        return "deferred" if has_left and tracked.status in UNDECIDED_STATUSES else tracked.status
     row = core.store.get_intent(record.id)
     if row is not None:
         return cast("IntentStatus", row.status)
@@ -58,7 +58,10 @@ def get_intent_status(core: CoalitionCore, record: VerifiedRecord[Intent]) -> In
 
 def is_intent_open(core: CoalitionCore, record: VerifiedRecord[Intent]) -> bool:
     """Whether an intent may still be decided, as far as this node knows. Only then does an approval help it."""
-    return get_intent_status(core, record) in (*UNDECIDED, SEEN) and core.clock.now() < record.body.expires
+    return (
+        get_intent_status(core, record) in (*UNDECIDED_STATUSES, SEEN)
+        and core.clock.now() < record.body.expires
+    )
 
 
 def find_latest_decision(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Decision | None:
@@ -69,11 +72,11 @@ def find_latest_decision(core: CoalitionCore, intent: VerifiedRecord[Intent]) ->
 
 
 def _load_member_records(
-    core: CoalitionCore, intent: bytes, form: type[B], member: str
+    core: CoalitionCore, intent: bytes, body_type: type[B], member: str
 ) -> list[VerifiedRecord[B]]:
     """A member's records of one kind about an intent. Only these are verified: other members may have written many."""
-    records = core.store.find_by_subject(intent, KIND_OF[form], member=member)
-    return core.holdings.get_all((record.id for record in records), form)
+    records = core.store.find_by_subject(intent, KIND_BY_BODY_TYPE[body_type], member=member)
+    return core.record_set.get_all((record.id for record in records), body_type)
 
 
 def find_own_vote(core: CoalitionCore, intent: bytes) -> VerifiedRecord[Vote] | None:
@@ -84,32 +87,34 @@ def find_own_vote(core: CoalitionCore, intent: bytes) -> VerifiedRecord[Vote] | 
 
 def get_strictest_vote_outcome(vote: VerifiedRecord[Vote]) -> str:
     """The lowest mode in a vote."""
-    return str(min((judged.outcome.mode for judged in vote.body.judgements), key=lambda mode: mode.rank))
+    return str(
+        min((evaluation.outcome.mode for evaluation in vote.body.judgements), key=lambda mode: mode.rank)
+    )
 
 
 def list_departed_owners(core: CoalitionCore, vote: VerifiedRecord[Vote]) -> list[str]:
     """The organizations that must consent by a vote, and have left the coalition."""
-    owners = {owner for judgement in vote.body.judgements for owner in judgement.live}
-    return sorted(owners - core.holdings.epoch.members.keys())
+    owners = {owner for evaluation in vote.body.judgements for owner in evaluation.live}
+    return sorted(owners - core.record_set.epoch.members.keys())
 
 
 def summarize_partner_votes(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentVotes:
     """The newest votes on a partner's intent by member, the reasons for the own vote, and the decision that is held."""
     newest: dict[str, VerifiedRecord[Vote]] = {}
-    for held in core.holdings.list_by_subject(record.id):
-        if has_body_type(held, Vote) and held.body.t >= newest.get(held.member, held).body.t:
-            newest[held.member] = held
+    for related in core.record_set.list_by_subject(record.id):
+        if has_body_type(related, Vote) and related.body.t >= newest.get(related.member, related).body.t:
+            newest[related.member] = related
     vote = newest.get(core.identity.member)
-    outcomes = [judgement.outcome for judgement in vote.body.judgements] if vote is not None else []
+    outcomes = [evaluation.outcome for evaluation in vote.body.judgements] if vote is not None else []
     decision = find_latest_decision(core, record)
-    gone = list_departed_owners(core, vote) if vote is not None and decision is None else []
+    departed = list_departed_owners(core, vote) if vote is not None and decision is None else []
     causes = merge_reasons(
         *(outcome.causes for outcome in outcomes),
-        tuple(Cause(code="owner_departed", parameters={"member": member}) for member in gone),
+        tuple(Cause(code="owner_departed", parameters={"member": member}) for member in departed),
     )
     needs = merge_reasons(
         *(outcome.needs for outcome in outcomes),
-        tuple(Need(code="membership", parameters={"member": member}) for member in gone),
+        tuple(Need(code="membership", parameters={"member": member}) for member in departed),
     )
     kind = decision.header.kind if decision is not None else ""
     epoch = vote.body.epoch if vote is not None else b""
@@ -118,7 +123,7 @@ def summarize_partner_votes(core: CoalitionCore, record: VerifiedRecord[Intent])
         "causes": annotate_causes_with_outcomes(
             core, select_causes_to_display(core, causes, "refuse" if kind == "refusal" else "", epoch)
         ),
-        "needs": [plain_term(convert_need_to_reason(need)) for need in needs],
+        "needs": [reason_to_json(convert_need_to_reason(need)) for need in needs],
         "permit": decision.id.hex() if decision is not None and kind == "permit" else "",
         "refusal": decision.id.hex() if decision is not None and kind == "refusal" else "",
     }
@@ -135,7 +140,7 @@ def summarize_intent_inputs(
 
 
 def _summarize_input(core: CoalitionCore, record_id: bytes) -> IntentInput:
-    version = core.holdings.get(record_id, MaterializationRecord)
+    version = core.record_set.get(record_id, MaterializationRecord)
     if version is None:
         return {"held": False}
     state = version.header.governance
@@ -154,7 +159,7 @@ def _summarize_input(core: CoalitionCore, record_id: bytes) -> IntentInput:
 
 def get_governance_at_time(core: CoalitionCore, t: int) -> Governance | None:
     """The governance that was in force at a time."""
-    epochs = list(core.holdings.epochs.values())
+    epochs = list(core.record_set.epochs.values())
     epoch = next((epoch for epoch in reversed(epochs) if epoch.body.started <= t), epochs[0])
     return _get_epoch_governance(core, epoch)
 
@@ -164,7 +169,7 @@ def get_intent_governance(
 ) -> Governance | None:
     """The governance of an intent's `decision`, by default its newest; else the one under which it was signed."""
     decided = decision or find_latest_decision(core, intent)
-    epoch = core.holdings.epochs.get(decided.body.epoch) if decided is not None else None
+    epoch = core.record_set.epochs.get(decided.body.epoch) if decided is not None else None
     return (
         _get_epoch_governance(core, epoch)
         if epoch is not None
@@ -173,8 +178,10 @@ def get_intent_governance(
 
 
 def _get_epoch_governance(core: CoalitionCore, epoch: EpochState) -> Governance | None:
-    is_past = epoch.id != core.holdings.epoch.id
-    return (core.holdings.compile_governance(epoch) if is_past else None) or core.holdings.get_governance()
+    is_past = epoch.id != core.record_set.epoch.id
+    return (
+        core.record_set.compile_governance(epoch) if is_past else None
+    ) or core.record_set.get_governance()
 
 
 def get_output_data_classes(
@@ -185,16 +192,16 @@ def get_output_data_classes(
         return {}
     by_asset: dict[str, list[str]] = {}
     for group in intent.classes:
-        rules = [bundle.find_asset_rule(group.asset) for bundle in governance.bundles]
-        classed = {rule.data_class for rule in rules if rule is not None}
-        by_asset[group.asset] = sorted(classed or _collect_input_data_classes(core, group))
+        rules = [bundle.find_asset_rule(group.asset) for bundle in governance.policies]
+        assigned = {rule.data_class for rule in rules if rule is not None}
+        by_asset[group.asset] = sorted(assigned or _collect_input_data_classes(core, group))
     return by_asset
 
 
 def _collect_input_data_classes(core: CoalitionCore, group: PartitionGroup) -> set[str]:
     states = (
         version.header.governance
-        for version in core.holdings.get_all(group.collect_input_ids(), MaterializationRecord)
+        for version in core.record_set.get_all(group.collect_input_ids(), MaterializationRecord)
     )
     return {name for state in states if state is not None for name in state.data_classes}
 
@@ -211,24 +218,26 @@ def has_conflicting_outputs(
         items = ((group.asset, item) for group in intent.classes for item in group.items)
         return {(asset, item.partition, item.generation if by_generation else 0) for asset, item in items}
 
-    before, now = get_output_slots(old.body), get_output_slots(new.body)
-    is_rewritten = old.body.code.digest != new.body.code.digest
-    return old.header.realm == new.header.realm and (before == now or (is_rewritten and bool(before & now)))
+    old_slots, new_slots = get_output_slots(old.body), get_output_slots(new.body)
+    has_code_changed = old.body.code.digest != new.body.code.digest
+    return old.header.realm == new.header.realm and (
+        old_slots == new_slots or (has_code_changed and bool(old_slots & new_slots))
+    )
 
 
 def find_replacement_intent(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
     """The id of the intent that counts in place of a withdrawn or permitted one; empty if this node knows none."""
-    standing = get_intent_status(core, intent)
-    if standing not in (WITHDRAWN, "permitted"):
+    status = get_intent_status(core, intent)
+    if status not in (WITHDRAWN, "permitted"):
         return ""
     successors = [
         other
         for other in _list_intents_in_same_run(core, intent)
         if get_intent_status(core, other) != WITHDRAWN
-        and (other.header.at > intent.header.at or standing == WITHDRAWN or is_intent_open(core, other))
+        and (other.header.at > intent.header.at or status == WITHDRAWN or is_intent_open(core, other))
         # After a version was made, the next request is for the next generation and replaces nothing.
         and has_conflicting_outputs(
-            intent, other, by_generation=standing != WITHDRAWN or other.header.at < intent.header.at
+            intent, other, by_generation=status != WITHDRAWN or other.header.at < intent.header.at
         )
     ]
     return max(successors, key=lambda other: (other.header.at, other.id)).id.hex() if successors else ""
@@ -247,7 +256,7 @@ def _list_intents_in_same_run(
         ids = set(
             core.store.find_intent_ids(core.coalition, run=run, member=intent.member, since=intent.header.at)
         )
-    return core.holdings.get_all(ids - {intent.id}, Intent)
+    return core.record_set.get_all(ids - {intent.id}, Intent)
 
 
 def is_pending_with_stale_inputs(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> bool:
@@ -256,7 +265,7 @@ def is_pending_with_stale_inputs(core: CoalitionCore, intent: VerifiedRecord[Int
         if get_intent_status(core, intent) != "permitted":
             return False
         permits = core.store.find_by_subject(intent.id, "permit", member=intent.member)
-        work = (record for permit in permits for record in core.holdings.list_permit_records(permit.id))
+        work = (record for permit in permits for record in core.record_set.list_permit_records(permit.id))
         if any(isinstance(record.body, Start | MaterializationRecord) for record in work):
             return False
     return has_newer_inputs(core, intent)

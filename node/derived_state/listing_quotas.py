@@ -17,22 +17,22 @@ T = TypeVar("T")
 RecordT = TypeVar("RecordT", bound=SignedRecord | AnyRecord)
 
 
-def select_round_robin(candidates: Iterable[T], member_of: Callable[[T], str], most: int) -> list[T]:
+def select_round_robin(candidates: Iterable[T], get_member: Callable[[T], str], limit: int) -> list[T]:
     """At most `most` things, taken from each member in turn: the first of each, then the second of each."""
-    taken = Counter[str]()
-    turns: list[tuple[int, T]] = []
+    counts = Counter[str]()
+    ranked: list[tuple[int, T]] = []
     for candidate in candidates:
-        member = member_of(candidate)
-        taken[member] += 1
-        turns.append((taken[member], candidate))
-    turns.sort(key=itemgetter(0))
-    return [candidate for _, candidate in turns[:most]]
+        member = get_member(candidate)
+        counts[member] += 1
+        ranked.append((counts[member], candidate))
+    ranked.sort(key=itemgetter(0))
+    return [candidate for _, candidate in ranked[:limit]]
 
 
-def select_latest_per_member(records: Iterable[RecordT], most: int) -> list[RecordT]:
+def select_latest_per_member(records: Iterable[RecordT], limit: int) -> list[RecordT]:
     """The newest records of every member in fair shares, at most `most` of them, the newest of all first."""
     chosen = select_round_robin(
-        sorted(records, key=get_time_sort_key, reverse=True), lambda record: record.header.member, most
+        sorted(records, key=get_time_sort_key, reverse=True), lambda record: record.header.member, limit
     )
     return sorted(chosen, key=get_time_sort_key, reverse=True)
 

@@ -17,25 +17,31 @@ from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS
 from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
-_OF_LINE: Final = re.compile(r":\d+ (?:masks|pseudonymizes|generalizes) ")
+_REPLACEMENT_RULE_PATTERN: Final = re.compile(r":\d+ (?:masks|pseudonymizes|generalizes) ")
 """In the sentence of a rule from `node/coalition/entry_settings.py`. A policy has no other mark of its lines."""
 
 
 def find_newly_masked_columns(
-    holdings: RecordSet, governance: Governance, version: VerifiedRecord[MaterializationRecord]
+    record_set: RecordSet, governance: Governance, version: VerifiedRecord[MaterializationRecord]
 ) -> tuple[str, ...]:
     """The columns of a version that lack a replacement of today's rules, if a policy of its asset has such lines."""
-    policies = (bundle.policy for bundle in governance.bundles if bundle.find_asset_rule(version.body.asset))
-    if not any(_OF_LINE.search(sentence) for policy in policies for sentence in policy.sentences.values()):
+    policies = (bundle.policy for bundle in governance.policies if bundle.find_asset_rule(version.body.asset))
+    if not any(
+        _REPLACEMENT_RULE_PATTERN.search(sentence)
+        for policy in policies
+        for sentence in policy.sentences.values()
+    ):
         return ()
-    permit, intent = holdings.get(version.body.permit, Permit), holdings.get(version.body.intent, Intent)
+    permit, intent = record_set.get(version.body.permit, Permit), record_set.get(version.body.intent, Intent)
     # No step reads a version whose lineage is incomplete.
     if permit is None or intent is None:
         return ()
-    if permit.body.epoch not in holdings.epochs:
+    if permit.body.epoch not in record_set.epochs:
         return ()
-    lacking = find_added_restrictions(holdings, governance, version, intent, permit).obligations
-    names = {term.parameters.get("column") for term in lacking if term.code in REPLACEMENTS}
+    unapplied = find_added_restrictions(record_set, governance, version, intent, permit).obligations
+    names = {
+        obligation.parameters.get("column") for obligation in unapplied if obligation.code in REPLACEMENTS
+    }
     return tuple(
         name for name in version.body.content.columns if unescape_column_name(name).casefold() in names
     )

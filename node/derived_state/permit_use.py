@@ -37,7 +37,7 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, ha
 
 
 def is_permit_invalidated(
-    holdings: RecordSet, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit]
+    record_set: RecordSet, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit]
 ) -> bool:
     """Whether records that the voters did not know speak against a permit, and change what it permits.
 
@@ -47,37 +47,41 @@ def is_permit_invalidated(
     Raises:
         Refused: `not_permitted`, `governance_missing`: records that are needed for the answer are missing here.
     """
-    ask = holdings.get(permit.body.ask, VoteRequest)
-    if ask is None:
+    vote_request = record_set.get(permit.body.ask, VoteRequest)
+    if vote_request is None:
         raise RequestRefusedError("not_permitted", "The vote request for this permit is missing.")
-    governance = holdings.get_governance()
+    governance = record_set.get_governance()
     if governance is None:
         raise RequestRefusedError(
             "governance_missing", "This node has not received the current taxonomy or policies yet.", 503
         )
-    relied, _ = collect_request_dependencies(ask.body, intent, holdings.get)
-    asked_with = (relied[i].record for i in ask.body.relied if i in relied)
-    if holdings.sets_aside(intent.body.credential) or has_approval_set_aside(asked_with, holdings):
+    dependencies, _ = collect_request_dependencies(vote_request.body, intent, record_set.get)
+    submitted_records = (dependencies[i].record for i in vote_request.body.relied if i in dependencies)
+    if record_set.is_set_aside(intent.body.credential) or has_approval_set_aside(
+        submitted_records, record_set
+    ):
         return True
-    case = build_evaluation_context(governance, holdings, intent, ask, relied)
-    votes = holdings.get_all(permit.body.votes, Vote)
-    named = {i for vote in votes for i in vote.body.adverse}
-    if all(record.id in named for record in case.candidates):
+    context = build_evaluation_context(governance, record_set, intent, vote_request, dependencies)
+    votes = record_set.get_all(permit.body.votes, Vote)
+    seen_by_voters = {i for vote in votes for i in vote.body.adverse}
+    if all(record.id in seen_by_voters for record in context.candidates):
         # The voters have judged this very case.
         return False
-    known = replace(case, candidates=tuple(r for r in case.candidates if r.id in named))
-    effects, words = _compute_adverse_effects(case)
-    effects_known, words_known = _compute_adverse_effects(known)
+    voter_context = replace(
+        context, candidates=tuple(r for r in context.candidates if r.id in seen_by_voters)
+    )
+    effects, statements = _compute_adverse_effects(context)
+    effects_known, statements_known = _compute_adverse_effects(voter_context)
     if effects != effects_known:
         return True
-    if words == words_known:
+    if statements == statements_known:
         return False
-    before, now = evaluate_vote_request(known), evaluate_vote_request(case)
-    if isinstance(before, EvaluationFault) or isinstance(now, EvaluationFault):
+    before, after = evaluate_vote_request(voter_context), evaluate_vote_request(context)
+    if isinstance(before, EvaluationFault) or isinstance(after, EvaluationFault):
         return True
     permitted = [claim.index for claim in permit.body.claims]
     return any(
-        _extract_permit_terms(before.classes[i]) != _extract_permit_terms(now.classes[i]) for i in permitted
+        _extract_permit_terms(before.classes[i]) != _extract_permit_terms(after.classes[i]) for i in permitted
     )
 
 
@@ -86,19 +90,21 @@ def find_unused_permit(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> V
     permit = find_latest_decision(core, intent)
     if not has_body_type(permit, Permit) or core.clock.now() >= permit.body.expires:
         return None
-    about = core.holdings.list_by_subject(permit.id)
-    return None if any(isinstance(r.body, Start) and r.member == permit.member for r in about) else permit
+    related = core.record_set.list_by_subject(permit.id)
+    return None if any(isinstance(r.body, Start) and r.member == permit.member for r in related) else permit
 
 
-def require_version_within_permit(made: MaterializationRecord, permitted: PermittedPartition) -> None:
+def require_version_within_permit(
+    materialization: MaterializationRecord, permitted: PermittedPartition
+) -> None:
     """Refuse a version with a column that is not permitted, or without the signature of the attested context."""
-    if beyond := permitted.find_disallowed_columns(made.content.columns):
+    if extra_columns := permitted.find_disallowed_columns(materialization.content.columns):
         raise RequestRefusedError(
-            "column_not_permitted", f"The permit does not allow the column {beyond[0]}."
+            "column_not_permitted", f"The permit does not allow the column {extra_columns[0]}."
         )
     # A step of an earlier release knows no wildcards, and other members compare exact names only.
     withheld = permitted.get_withheld_keys()
-    for name in made.content.columns:
+    for name in materialization.content.columns:
         if (
             withheld
             and not withheld.isdisjoint(list_name_and_wildcard_keys(name))
@@ -111,9 +117,9 @@ def require_version_within_permit(made: MaterializationRecord, permitted: Permit
                 " contains it.",
                 hint=hint,
             )
-    if lacks_output_signature(made, permitted.claim):
+    if lacks_output_signature(materialization, permitted.claim):
         message = (
-            f"{made.asset} was not signed by the process that was attested for tier"
+            f"{materialization.asset} was not signed by the process that was attested for tier"
             f" {permitted.claim.state.tier}."
         )
         raise RequestRefusedError(
@@ -140,7 +146,7 @@ def require_version_slot_free(
             item = group.items[index]
             before = get_previous_versions(core, asset, partition, intent.header.realm).get(partition)
             if before != item.previous:
-                newest = core.holdings.get(before, MaterializationRecord)
+                newest = core.record_set.get(before, MaterializationRecord)
                 generation = newest.body.generation if newest is not None else 0
                 raise RequestRefusedError(
                     "slot_taken",
@@ -149,53 +155,66 @@ def require_version_slot_free(
                     hint="Run the step again to request the next generation.",
                 )
             slot = (core.identity.member, asset, partition, item.generation)
-            if core.holdings.get_committed_version_ids(slot):
+            if core.record_set.get_committed_version_ids(slot):
                 # It is not a head, for example because the asset was in another member's namespace for a while.
-                what = (
+                message = (
                     f"Generation {item.generation} of {asset} already exists but is not recognized as the"
                     " latest version."
                 )
                 raise RequestRefusedError(
                     "slot_taken",
-                    what,
+                    message,
                     hint=(
                         "The members that have written this asset must agree on which of them it belongs to."
                     ),
                 )
 
 
-def get_committed_partitions(about: Iterable[AnyRecord], permit: bytes, asset: str) -> set[str]:
+def get_committed_partitions(related: Iterable[AnyRecord], permit: bytes, asset: str) -> set[str]:
     """The partitions of an asset that were promoted under a permit, by the records about it."""
     return {
         r.body.partition
-        for r in about
+        for r in related
         if isinstance(r.body, MaterializationRecord)
         and (r.body.permit, r.body.asset) == (permit, asset)
         and r.header.outcome == "promoted"
     }
 
 
-def _extract_permit_terms(judgement: GroupEvaluation) -> tuple[object, ...]:
-    outcome = judgement.outcome
-    return outcome.mode, outcome.extent, outcome.obligations, judgement.live
+def _extract_permit_terms(evaluation: GroupEvaluation) -> tuple[object, ...]:
+    outcome = evaluation.outcome
+    return outcome.mode, outcome.extent, outcome.obligations, evaluation.live
 
 
-def _compute_adverse_effects(case: EvaluationContext) -> tuple[tuple[object, ...], frozenset[bytes]]:
+def _compute_adverse_effects(context: EvaluationContext) -> tuple[tuple[object, ...], frozenset[bytes]]:
     """The effects of the candidates on the records relied on, and the statements among these that they strike.
 
     The effects do not depend on who says it. Statements are observations and verifications.
     """
     adverse = evaluate_adverse_records(
-        case.candidates, case.intent, case.ask, case.relied, case.known, case.build_reporting_rights()
+        context.candidates,
+        context.intent,
+        context.vote_request,
+        context.dependency_records,
+        context.known,
+        context.build_reporting_rights(),
     )
     against = {
         (subject, finding.mode, finding.cause.code)
-        for subject, findings in adverse.against.items()
+        for subject, findings in adverse.findings_by_id.items()
         for finding in findings
     }
     # Two records of which only one may stand strike each other. Only the one that was relied on matters.
-    rivals = {record.id for record in case.candidates} - case.relied.keys()
-    words = {i for i, r in case.relied.items() if isinstance(r.body, Observation | Verification)}
-    struck = adverse.struck.keys() - rivals
-    effects = (against, struck - words, frozenset(adverse.added), adverse.overflows, adverse.marked)
-    return effects, frozenset(struck & words)
+    unused_candidates = {record.id for record in context.candidates} - context.dependency_records.keys()
+    statements = {
+        i for i, r in context.dependency_records.items() if isinstance(r.body, Observation | Verification)
+    }
+    invalidated = adverse.voided.keys() - unused_candidates
+    effects = (
+        against,
+        invalidated - statements,
+        frozenset(adverse.replacements),
+        adverse.overflows,
+        adverse.tainted,
+    )
+    return effects, frozenset(invalidated & statements)

@@ -24,21 +24,27 @@ from comity.node.derived_state.assets import require_governance
 from comity.node.derived_state.results import VersionRecord, iter_versions_from_head
 from comity.node.derived_state.revocations import get_revocation_status
 from comity.node.messages.coded_reasons import convert_cause_to_reason
-from comity.protocol.limits import ASK_AHEAD_S
-from comity.protocol.pooling.records import ANSWERS, POOLED, QUESTION_S_MAX, PooledQuery, build_query_asset_id
+from comity.protocol.limits import VOTE_REQUEST_AHEAD_S
+from comity.protocol.pooling.records import (
+    POOLED,
+    QUERY_OPEN_S_MAX,
+    SITE_RESPONSES,
+    PooledQuery,
+    build_query_asset_id,
+)
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 
 def iter_pooled_queries(
-    core: CoalitionCore, *, since: int = 0, asker: str | None = None
+    core: CoalitionCore, *, since: int = 0, requester: str | None = None
 ) -> Iterator[QuestionRecord]:
     """The questions of a coalition, the newest first."""
-    before = core.clock.now() + ASK_AHEAD_S + 1, b""
+    before = core.clock.now() + VOTE_REQUEST_AHEAD_S + 1, b""
     while page := core.store.find_by_kind(
-        "question", coalition=core.coalition, member=asker, since=since, before=before
+        "question", coalition=core.coalition, member=requester, since=since, before=before
     ):
         before = page[-1].header.at, page[-1].id
-        yield from core.holdings.get_all((record.id for record in page), PooledQuery)
+        yield from core.record_set.get_all((record.id for record in page), PooledQuery)
 
 
 def get_own_query_asset_id(core: CoalitionCore, question: QuestionRecord, kind: str) -> str:
@@ -47,9 +53,9 @@ def get_own_query_asset_id(core: CoalitionCore, question: QuestionRecord, kind: 
 
 
 def iter_own_query_versions(
-    core: CoalitionCore, question: QuestionRecord, kind: str = ANSWERS
+    core: CoalitionCore, question: QuestionRecord, kind: str = SITE_RESPONSES
 ) -> Iterator[VersionRecord]:
-    """The versions of `own_asset`, the newest first."""
+    """The versions of `get_own_query_asset_id`, the newest first."""
     for head in core.store.list_heads(
         get_own_query_asset_id(core, question, kind), "", coalition=core.coalition
     ):
@@ -61,12 +67,12 @@ def explain_query_declined(core: CoalitionCore, question: QuestionRecord) -> str
     body, now = question.body, core.clock.now()
     if core.identity.member not in body.sites:
         return "the query is addressed to other sites"
-    offer = get_latest_offers(core.holdings, body.table).get(core.identity.member)
+    offer = get_latest_offers(core.record_set, body.table).get(core.identity.member)
     if offer is None:
         return f"the site does not offer {body.table}"
     if reason := explain_query_invalid(core, question):
         return reason
-    if reason := explain_why_inactive(core.holdings, offer, now):
+    if reason := explain_why_inactive(core.record_set, offer, now):
         return f"{reason}, so the site must offer the table again"
     if offer.body.askers and question.member not in offer.body.askers:
         return f"the site's offer does not allow queries from {question.member}"
@@ -76,22 +82,24 @@ def explain_query_declined(core: CoalitionCore, question: QuestionRecord) -> str
 def explain_query_invalid(core: CoalitionCore, question: QuestionRecord) -> str:
     """Why a question counts at no site; empty if it counts."""
     body, now = question.body, core.clock.now()
-    if reason := explain_why_inactive(core.holdings, question, now):
+    if reason := explain_why_inactive(core.record_set, question, now):
         return reason
-    if question.header.at > now + ASK_AHEAD_S:
+    if question.header.at > now + VOTE_REQUEST_AHEAD_S:
         return "the query's timestamp is in the future; check the clocks on both nodes"
-    if body.not_after > question.header.at + QUESTION_S_MAX:
+    if body.not_after > question.header.at + QUERY_OPEN_S_MAX:
         return "the query's expiration time is too far in the future"
-    askers = get_current_pool_tables(core.holdings)[body.table].askers
-    if askers and question.member not in askers:
-        return f"the table definition of {body.table} allows queries only from {', '.join(askers)}"
+    allowed_requesters = get_current_pool_tables(core.record_set)[body.table].askers
+    if allowed_requesters and question.member not in allowed_requesters:
+        return (
+            f"the table definition of {body.table} allows queries only from {', '.join(allowed_requesters)}"
+        )
     return _explain_credential_problem(core, question)
 
 
 def _explain_credential_problem(core: CoalitionCore, question: QuestionRecord) -> str:
     """The asker's credential has to allow the step that pools the answers."""
     body, governance = question.body, require_governance(core)
-    links = {link.id: link for link in get_credential_chain(body.credential, core.holdings)}
+    links = {link.id: link for link in get_credential_chain(body.credential, core.record_set)}
     chain = verify_credential_chain(
         body.credential, links, governance.epoch, governance.taxonomy, core.clock.now()
     )
@@ -104,5 +112,5 @@ def _explain_credential_problem(core: CoalitionCore, question: QuestionRecord) -
     if any(get_revocation_status(core, link) for link in chain.links):
         return "the requester's credential is revoked or suspended"
     pooled = build_query_asset_id(question.member, POOLED, body.table, core.coalition, question.id)
-    beyond = check_credential_scope(chain, "materialize", pooled, PRODUCTION, body.purpose)
-    return convert_cause_to_reason(beyond.cause).describe() if beyond is not None else ""
+    scope_problem = check_credential_scope(chain, "materialize", pooled, PRODUCTION, body.purpose)
+    return convert_cause_to_reason(scope_problem.cause).describe() if scope_problem is not None else ""

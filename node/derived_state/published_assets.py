@@ -27,14 +27,14 @@ PARTNER_SLOTS_MAX: Final = 2_000
 
 def list_all_partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
     """The same as `partner_assets`, in all coalitions of the node. The newest version of each slot counts."""
-    present = core.coalitions.list_active_cores()
+    active = core.coalitions.list_active_cores()
     rows = [
         replace(row, problem=f"your organization is no longer a member of {coalition.name}")
         for coalition in core.coalitions
-        if coalition not in present
+        if coalition not in active
         for row in list_coalition_partner_assets(coalition)
     ]
-    current = (row for coalition in present for row in list_coalition_partner_assets(coalition))
+    current = (row for coalition in active for row in list_coalition_partner_assets(coalition))
     rows += sorted(current, key=lambda row: (row.generation, not row.problem))
     newest = {(row.asset, row.partition): row for row in rows}
     return [newest[slot] for slot in sorted(newest)]
@@ -49,15 +49,17 @@ def list_coalition_partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
     rows: list[PartnerAsset] = []
     heads, omitted = _select_partner_heads(core)
     for head in heads:
-        newest = resolve_effective_head(core.holdings, head)
-        stands = find_readable_head(core, newest) if newest is not None else head
-        version = core.holdings.get(stands.actuation, MaterializationRecord) if stands is not None else None
+        newest = resolve_effective_head(core.record_set, head)
+        readable = find_readable_head(core, newest) if newest is not None else head
+        version = (
+            core.record_set.get(readable.actuation, MaterializationRecord) if readable is not None else None
+        )
         if version is None or version.header.governance is None:
             continue
         codes = {finding.cause.code for finding in list_adverse_findings(core, version)}
         codes.update(finding.cause.code for _, finding in iter_permit_problems([(core, version)]))
         problem = ""
-        if core.holdings.epoch.find_asset_writer(version.body.asset) is None:
+        if core.record_set.epoch.find_asset_writer(version.body.asset) is None:
             problem = f"the organization that writes it is no longer a member of {core.name}"
         elif newest is None:
             problem = "its latest version was invalidated"
@@ -73,7 +75,7 @@ def list_coalition_partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
 
 
 def count_omitted_partner_versions(core: CoalitionCore) -> int:
-    """The number of versions that `all_partner_assets` leaves out, because a namespace has too many."""
+    """The number of versions that `list_all_partner_assets` leaves out, because a namespace has too many."""
     return sum(
         sum(_select_partner_heads(coalition)[1].values()) for coalition in core.coalitions.list_active_cores()
     )
@@ -82,19 +84,21 @@ def count_omitted_partner_versions(core: CoalitionCore) -> int:
 def _select_partner_heads(core: CoalitionCore) -> tuple[list[Head], dict[str, int]]:
     """Return partners' heads and the number omitted by asset. Large assets split the limit evenly."""
     chosen: list[Head] = []
-    members = (member for epoch in core.holdings.chain for member in epoch.members.values())
+    members = (member for epoch in core.record_set.chain for member in epoch.members.values())
     domains = {
         domain for member in members if member.id != core.identity.member for domain in member.namespaces
     }
     omitted, realm = dict[str, int](), get_default_environment(core)
     for domain in sorted(domains):
-        held = iter_heads_by_asset(core.store, build_head_name(domain, realm), core.coalition)
-        assets = sorted((heads for heads in held if not is_pooled_query_pattern(heads[0].asset)), key=len)
-        room = PARTNER_SLOTS_MAX
-        for place, heads in enumerate(assets):
-            share = min(len(heads), -(-room // (len(assets) - place)))
+        heads_per_asset = iter_heads_by_asset(core.store, build_head_name(domain, realm), core.coalition)
+        assets = sorted(
+            (heads for heads in heads_per_asset if not is_pooled_query_pattern(heads[0].asset)), key=len
+        )
+        remaining = PARTNER_SLOTS_MAX
+        for index, heads in enumerate(assets):
+            share = min(len(heads), -(-remaining // (len(assets) - index)))
             chosen += heads[len(heads) - share :]
-            room -= share
+            remaining -= share
             if share < len(heads):
                 omitted[heads[0].asset] = len(heads) - share
     return chosen, omitted
@@ -126,6 +130,6 @@ def list_partner_assets_in_policy(core: CoalitionCore) -> list[str]:
             pattern = AssetName.from_id(rule.pattern)
             if not pattern.path or "*" in pattern.path:
                 continue
-            domains = [d for m in core.holdings.epoch.members.values() for d in m.namespaces]
+            domains = [d for m in core.record_set.epoch.members.values() for d in m.namespaces]
             names |= {f"{domain}/{pattern.path}" for domain in domains if pattern.member in ("*", domain)}
-    return sorted(n for n in names if core.holdings.epoch.find_asset_writer(n) != core.identity.member)
+    return sorted(n for n in names if core.record_set.epoch.find_asset_writer(n) != core.identity.member)

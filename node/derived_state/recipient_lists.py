@@ -14,7 +14,7 @@ from comity.node.core.crossings import find_lost_origin, iter_cross_coalition_in
 from comity.node.derived_state.results import VersionRecord
 from comity.node.derived_state.versions import list_records_across_coalitions
 from comity.protocol.bodies.execution import MaterializationRecord
-from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
+from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
 from comity.protocol.decision_inputs.vouchers import is_placeholder_owner
 from comity.protocol.serialization.identifiers import get_member_id
 
@@ -52,7 +52,7 @@ def find_exclusions(core: CoalitionCore, version: VersionRecord, receiver: str) 
     if not applicable:
         return []
     for coalition in core.coalitions.list_active_cores():
-        for owner in find_consenting_owners(coalition.holdings, version, receiver, core.clock.now()):
+        for owner in find_consenting_owners(coalition.record_set, version, receiver, core.clock.now()):
             applicable.pop(owner, None)
     return [applicable[owner] for owner in sorted(applicable)]
 
@@ -77,13 +77,13 @@ def _list_exclusions(core: CoalitionCore, receiver: str) -> Iterator[Exclusion]:
 
 def _find_unknown_owners(core: CoalitionCore) -> set[str]:
     """Return the partners whose lists were lost in a restore or a damaged file, and have not arrived again."""
-    stored, restores = core.partner_shares, len(core.restored.read())
+    stored, restores = core.partner_shares, len(core.restore_state.read_restores())
     if not restores and not stored.was_damaged:
         return set()
     current = {
         get_member_id(node) for node, listing in stored.by_node.items() if listing.restores == restores
     }
-    return core.holdings.epoch.members.keys() - current - {core.identity.member}
+    return core.record_set.epoch.members.keys() - current - {core.identity.member}
 
 
 def _trace_sources(newest: _CoalitionVersion) -> _Sources:
@@ -95,14 +95,14 @@ def _trace_sources(newest: _CoalitionVersion) -> _Sources:
     expanded: dict[bytes, tuple[list[_CoalitionVersion], _Sources]] = {}
     pending = [newest]
     while pending:
-        core, version = held = pending.pop()
+        core, version = entry = pending.pop()
         if version.id in cache:
             traced[version.id] = cache[version.id]
         if version.id in traced:
             continue
         if version.id not in expanded:
             expanded[version.id] = _find_parents(core, version)
-            pending += [held, *expanded[version.id][0]]
+            pending += [entry, *expanded[version.id][0]]
             continue
         parents, untraceable = expanded.pop(version.id)
         inherited = untraceable.union(*(traced[parent.id] for _, parent in parents))
@@ -117,9 +117,9 @@ def _find_parents(core: CoalitionCore, version: VersionRecord) -> tuple[list[_Co
     """Return the versions whose data a version may contain, and placeholders for those whose records are missing."""
     body = version.body
     ids = set(body.inputs)
-    if body.previous is not None and body.content.media_type.endswith(OLDER_ROWS):
+    if body.previous is not None and body.content.media_type.endswith(OLDER_ROWS_SUFFIX):
         ids.add(body.previous)
-    parents = [(core, parent) for parent in core.holdings.get_all(sorted(ids), MaterializationRecord)]
+    parents = [(core, parent) for parent in core.record_set.get_all(sorted(ids), MaterializationRecord)]
     untraceable = set(_get_owners(version) if len(parents) < len(ids) else ())
     crossed = [
         core.coalitions.find_versions_in_slot(slot) for _, slot in iter_cross_coalition_inputs(core, version)
@@ -140,7 +140,7 @@ def _expand_owners(core: CoalitionCore, version: VersionRecord) -> Iterator[str]
         yield owner
         for other in core.coalitions.list_other_cores(core):
             if is_placeholder_owner(owner, other.coalition):
-                yield from other.holdings.epoch.members
+                yield from other.record_set.epoch.members
 
 
 def _derive_sources(core: CoalitionCore, version: VersionRecord, inherited: _Sources) -> _Sources:
@@ -149,10 +149,10 @@ def _derive_sources(core: CoalitionCore, version: VersionRecord, inherited: _Sou
     The writer's upstream assets are dropped as well, because the writer chose this version's recipients itself.
     """
     exempt = {version.member}
-    for coalition, twin in list_records_across_coalitions(core, version) if inherited else ():
-        inputs = coalition.holdings.get_all(twin.body.inputs, MaterializationRecord)
+    for coalition, counterpart in list_records_across_coalitions(core, version) if inherited else ():
+        inputs = coalition.record_set.get_all(counterpart.body.inputs, MaterializationRecord)
         owners_before = {owner for parent in inputs for owner in _get_owners(parent)}
-        exempt |= owners_before.difference(_get_owners(twin))
+        exempt |= owners_before.difference(_get_owners(counterpart))
     sources = {(writer, asset) for writer, asset in inherited if writer not in exempt}
     if version.member != core.identity.member:
         sources.add((version.member, version.body.asset))

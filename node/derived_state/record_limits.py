@@ -7,11 +7,16 @@ from typing import Final
 from comity.node.client.problems import RequestRefusedError
 from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.decision_inputs.editions import BOUNDS, Edition, LimitViolation, find_limit_violation
-from comity.protocol.limits import ACTUATION_BYTES_MAX, BODY_BYTES_MAX
+from comity.protocol.decision_inputs.editions import (
+    EDITION_LIMITS,
+    Edition,
+    LimitViolation,
+    find_limit_violation,
+)
+from comity.protocol.limits import BODY_BYTES_MAX, MATERIALIZATION_BYTES_MAX
 from comity.protocol.serialization.encoding import encode
 
-_EXCESS_SENTENCES: Final = {
+_EXCESS_MESSAGES: Final = {
     "classes": "it materializes {count} assets at once, but the coalition's limit is {most}",
     "classes_of_all": (
         "it defines classes directly under [column_classes], which the coalition does not support yet"
@@ -34,7 +39,7 @@ _EXCESS_SENTENCES: Final = {
         " limit is {most}"
     ),
 }
-_ROOM: Final = 16_384
+_RECORD_OVERHEAD_BYTES: Final = 16_384
 """Bytes that a record needs beside its lists: for ids, names and a signature."""
 
 
@@ -44,35 +49,35 @@ def require_within_limits(intent: Intent, edition: Edition) -> None:
     Raises:
         Refused: `intent_unwritable`. The message says what there is too much of, and the hint what to do.
     """
-    too_much = find_limit_violation(intent, edition)
-    if too_much is not None:
+    exceeded = find_limit_violation(intent, edition)
+    if exceeded is not None:
         raise RequestRefusedError(
             "intent_unwritable",
-            f"The step is too large: {describe_exceeded_limit(too_much)}.",
+            f"The step is too large: {describe_exceeded_limit(exceeded)}.",
             422,
             _format_step_size_hint(intent, edition),
         )
-    longest = max(sum(len(name.encode()) + 3 for name in group.columns) for group in intent.classes)
-    read = 34 * len(intent.collect_input_ids())
-    for size, most, what in (
+    column_bytes = max(sum(len(name.encode()) + 3 for name in group.columns) for group in intent.classes)
+    input_bytes = 34 * len(intent.collect_input_ids())
+    for size, limit, description in (
         (len(encode(intent)), BODY_BYTES_MAX, "its assets, partitions, columns, and inputs"),
-        (longest + read, ACTUATION_BYTES_MAX, "the columns and inputs of one asset"),
+        (column_bytes + input_bytes, MATERIALIZATION_BYTES_MAX, "the columns and inputs of one asset"),
     ):
-        if size > most - _ROOM:
+        if size > limit - _RECORD_OVERHEAD_BYTES:
             text = (
-                f"The step is too large: {what} need {size:,} bytes in a record, but the limit is"
-                f" {most - _ROOM:,}."
+                f"The step is too large: {description} need {size:,} bytes in a record, but the limit is"
+                f" {limit - _RECORD_OVERHEAD_BYTES:,}."
             )
             raise RequestRefusedError("intent_unwritable", text, 422, _format_step_size_hint(intent, edition))
 
 
 def describe_exceeded_limit(excess: LimitViolation) -> str:
     """Say which limit an intent or a policy exceeds."""
-    return _EXCESS_SENTENCES[excess.what].format(count=excess.count, most=excess.most)
+    return _EXCESS_MESSAGES[excess.what].format(count=excess.count, most=excess.limit)
 
 
 def _format_step_size_hint(intent: Intent, edition: Edition) -> str:
-    if edition < max(BOUNDS) and find_limit_violation(intent, max(BOUNDS)) is None:
+    if edition < max(EDITION_LIMITS) and find_limit_violation(intent, max(EDITION_LIMITS)) is None:
         return (
             "Split the step into smaller steps, or raise the limits by running `comity coalition upgrade`"
             " once all nodes run this version of Comity."
@@ -81,7 +86,7 @@ def _format_step_size_hint(intent: Intent, edition: Edition) -> str:
 
 
 def suggest_upgrade(coalition: str) -> str:
-    """Return `upgrade_hint` as a complete sentence."""
+    """Return `format_upgrade_hint` as a complete sentence."""
     return f"Upgrade the coalition {format_upgrade_hint(coalition)}"
 
 

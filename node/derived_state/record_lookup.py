@@ -22,9 +22,9 @@ ID_DIGITS_MIN: Final = 6
 IDS_LISTED_MAX: Final = 8
 """The number of records with the same beginning that an answer names. Two are enough to ask for more digits."""
 _HEX: Final = frozenset("0123456789abcdef")
-LOOKED_THROUGH_MAX: Final = 500
+SUGGESTION_CANDIDATES_MAX: Final = 500
 """The number of versions to look through for names."""
-NEAR_FROM: Final = 0.75
+SUGGESTION_SIMILARITY_MIN: Final = 0.75
 """How alike two names have to be, from 0 to 1. Many begin with the same folder."""
 
 
@@ -43,23 +43,23 @@ def find_record_by_id_prefix(core: CoalitionCore, name: str) -> RecordMatch | No
     matches = list_records_by_id_prefix(core, name)
     if len(matches) > 1:
         kinds = ", ".join(sorted({record["kind"].replace("_", " ") for record in matches}))
-        what = f"More than one record ID starts with {name}. Matching record kinds: {kinds}."
-        raise RequestRefusedError("not_found", what, 404, "Provide more digits of the ID.")
+        message = f"More than one record ID starts with {name}. Matching record kinds: {kinds}."
+        raise RequestRefusedError("not_found", message, 404, "Provide more digits of the ID.")
     return matches[0] if matches else None
 
 
-def list_records_by_id_prefix(core: CoalitionCore, beginning: str) -> list[RecordMatch]:
+def list_records_by_id_prefix(core: CoalitionCore, prefix: str) -> list[RecordMatch]:
     """The records whose id begins with these digits, a few at most.
 
     Raises:
         Refused: `form_invalid`: the text cannot be the beginning of an id.
     """
     digits = 2 * DIGEST_BYTES
-    if not _is_id_prefix(beginning):
+    if not _is_id_prefix(prefix):
         raise RequestRefusedError(
             "form_invalid", f"An ID has {digits} hex digits. Provide at least the first {ID_DIGITS_MIN}.", 422
         )
-    first, last = (bytes.fromhex(beginning.ljust(digits, filler)) for filler in "0f")
+    first, last = (bytes.fromhex(prefix.ljust(digits, filler)) for filler in "0f")
     return [
         {"id": i.hex(), "kind": kind} for i, kind in core.store.list_ids_in_range(first, last, IDS_LISTED_MAX)
     ]
@@ -82,26 +82,26 @@ def resolve_record_id(core: CoalitionCore, name: str, partition: str | None = No
     """
     if partition is None:
         name, partition = parse_asset_partition(name)
-    slots = list_asset_heads(core, name)
-    if not slots and partition is None and "/" not in name:
+    heads = list_asset_heads(core, name)
+    if not heads and partition is None and "/" not in name:
         # Another member may hold a record that this node lacks.
         if is_full_record_id(name):
             return bytes.fromhex(name)
         if (record := find_record_by_id_prefix(core, name)) is not None:
             return bytes.fromhex(record["id"])
     asset = resolve_asset_id(core, name)
-    chosen = [slot for slot in slots if partition in (None, slot.partition)]
-    if len(chosen) == 1:
-        return chosen[0].actuation
-    if chosen:
-        what = f"{asset} has {len(slots)} partitions on this node: {format_partition_list(slots)}"
-        raise RequestRefusedError("partition_missing", what, 409, "Choose one with --partition KEY.")
-    if slots:
-        what = f"This node has no record of partition {partition!r} of {asset}."
-        hint = f"Known partitions: {format_partition_list(slots)}"
-        if not any(slot.partition for slot in slots):
+    matches = [head for head in heads if partition in (None, head.partition)]
+    if len(matches) == 1:
+        return matches[0].actuation
+    if matches:
+        message = f"{asset} has {len(heads)} partitions on this node: {format_partition_list(heads)}"
+        raise RequestRefusedError("partition_missing", message, 409, "Choose one with --partition KEY.")
+    if heads:
+        message = f"This node has no record of partition {partition!r} of {asset}."
+        hint = f"Known partitions: {format_partition_list(heads)}"
+        if not any(head.partition for head in heads):
             hint = "The asset is not partitioned, so omit the partition."
-        raise RequestRefusedError("not_found", what, 404, hint)
+        raise RequestRefusedError("not_found", message, 404, hint)
     raise RequestRefusedError(
         "not_found",
         f"This node has no materialization record for {asset}.",
@@ -122,18 +122,20 @@ def _is_id_prefix(text: str) -> bool:
 
 
 def _format_not_found_hint(core: CoalitionCore, name: str, asset: str) -> str:
-    wanted = AssetName.from_id(asset)
-    heads = core.store.list_domain_heads(wanted.member, core.coalition, limit=LOOKED_THROUGH_MAX)
+    asset_name = AssetName.from_id(asset)
+    heads = core.store.list_domain_heads(asset_name.member, core.coalition, limit=SUGGESTION_CANDIDATES_MAX)
     paths = {AssetName.from_id(head.asset).path for head in heads}
-    if near := difflib.get_close_matches(wanted.path, sorted(paths), n=1, cutoff=NEAR_FROM):
-        return f"Did you mean {wanted.member}/{near[0]}?"
-    if core.holdings.epoch.find_asset_writer(name) is None:
-        tried = "No record ID on this node starts with these digits. " if _is_id_prefix(name) else ""
+    if close_matches := difflib.get_close_matches(
+        asset_name.path, sorted(paths), n=1, cutoff=SUGGESTION_SIMILARITY_MIN
+    ):
+        return f"Did you mean {asset_name.member}/{close_matches[0]}?"
+    if core.record_set.epoch.find_asset_writer(name) is None:
+        id_hint = "No record ID on this node starts with these digits. " if _is_id_prefix(name) else ""
         return (
-            f"{tried}The asset was never materialized by a governed step, or it belongs to a partner. For a"
+            f"{id_hint}The asset was never materialized by a governed step, or it belongs to a partner. For a"
             " partner's asset, include the member's domain, as in clinic-north.example/released."
         )
-    if core.holdings.epoch.find_asset_writer(asset) == core.identity.member:
+    if core.record_set.epoch.find_asset_writer(asset) == core.identity.member:
         return "The asset was never materialized by a governed step."
     return (
         "Only the nodes that wrote or read the asset have its records. Look it up on one of those nodes, or"

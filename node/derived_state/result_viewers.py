@@ -24,9 +24,11 @@ def list_viewer_authority_classes(
     now = core.clock.now()
     if compute_credential_state(core, credential, {}, now)["state"] != "in force":
         return []
-    if core.holdings.sets_aside(credential.id):
+    if core.record_set.is_set_aside(credential.id):
         return []
-    recipients = list_recipients_awaiting_approval(core.holdings, version)
-    lacks = (needs for to in recipients for needs in find_release_blockers(core, version, to).values())
-    held = get_version_approver_classes(core.holdings, require_governance(core), credential.id, version, now)
-    return sorted({name for needs in lacks for name in needs.each_version if name in held})
+    recipients = list_recipients_awaiting_approval(core.record_set, version)
+    blockers = (needs for to in recipients for needs in find_release_blockers(core, version, to).values())
+    authority_classes = get_version_approver_classes(
+        core.record_set, require_governance(core), credential.id, version, now
+    )
+    return sorted({name for needs in blockers for name in needs.each_version if name in authority_classes})

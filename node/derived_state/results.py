@@ -40,12 +40,12 @@ from comity.node.store.queries import iter_heads_by_asset
 from comity.node.store.rows import Head
 from comity.protocol.bodies.execution import MaterializationRecord, Observation, Permit, VoteRequest
 from comity.protocol.bodies.governance import OwnerPolicy, Policy
-from comity.protocol.decision_inputs.value_obligations import LISTS
+from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.protocol.pooling.records import Offer, is_site_response_asset
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.verified import VerifiedRecord
 
-WAITING_MAX: Final = 16
+PENDING_VERSIONS_MAX: Final = 16
 """A version waits while it is one of so many newest of its partition: two weeks of nightly runs, on a bounded disk."""
 
 VersionRecord: TypeAlias = VerifiedRecord[MaterializationRecord]
@@ -53,42 +53,49 @@ VersionRecord: TypeAlias = VerifiedRecord[MaterializationRecord]
 
 def iter_heads_needing_approval(core: CoalitionCore) -> Iterator[Head]:
     """The partitions of own assets for which a policy or an offer has ever asked for the approval of each version."""
-    own, policies = core.holdings.epoch.members.get(core.identity.member), core.holdings.list_by_type(Policy)
+    own_member, policies = (
+        core.record_set.epoch.members.get(core.identity.member),
+        core.record_set.list_by_type(Policy),
+    )
     classes = {r.data_class for policy in policies for r in policy.body.releases if r.each_version}
-    offers = (offer for offer in core.holdings.list_by_type(Offer) if offer.member == core.identity.member)
-    has_answers = any(list_required_approvals(core.holdings, offer) for offer in offers)
-    if own is None or not (classes or has_answers):
+    offers = (offer for offer in core.record_set.list_by_type(Offer) if offer.member == core.identity.member)
+    has_offer_approvals = any(list_required_approvals(core.record_set, offer) for offer in offers)
+    if own_member is None or not (classes or has_offer_approvals):
         return
-    for domain in own.namespaces:
+    for domain in own_member.namespaces:
         for heads in iter_heads_by_asset(
             core.store, build_head_name(domain, get_default_environment(core)), core.coalition
         ):
-            version = core.holdings.get(heads[-1].actuation, MaterializationRecord)
+            version = core.record_set.get(heads[-1].actuation, MaterializationRecord)
             if version is None or version.header.governance is None:
                 continue
-            if list_required_approvals(core.holdings, find_originating_offer(core.holdings, version)):
+            if list_required_approvals(core.record_set, find_originating_offer(core.record_set, version)):
                 yield from heads
                 continue
-            had = version.header.governance.data_classes
-            has = (
+            recorded_classes = version.header.governance.data_classes
+            current_classes = (
                 rule.data_class
                 for bundle in core.policies
                 if (rule := bundle.find_asset_rule(version.body.asset))
             )
-            if any(is_class_within(name, outer) for name in (*had, *has) for outer in classes):
+            if any(
+                is_class_within(name, outer)
+                for name in (*recorded_classes, *current_classes)
+                for outer in classes
+            ):
                 yield from heads
 
 
 def is_subject_to_version_approval(core: CoalitionCore, version: VersionRecord, to: str) -> bool:
     """Whether a version waits for a recipient, has waited, or would have to, in any of its coalitions."""
-    for holder, twin in list_records_across_coalitions(core, version):
-        if not uses_per_version_approval(holder.holdings):
+    for coalition_core, counterpart in list_records_across_coalitions(core, version):
+        if not uses_per_version_approval(coalition_core.record_set):
             continue
-        waited = list_recipients_awaiting_approval(holder.holdings, twin)
-        if any(EVERYBODY in (to, recipient) or recipient == to for recipient in waited):
+        pending_recipients = list_recipients_awaiting_approval(coalition_core.record_set, counterpart)
+        if any(EVERYBODY in (to, recipient) or recipient == to for recipient in pending_recipients):
             return True
-        lacks = merge_release_blockers(find_release_blockers(holder, twin, to).values())
-        if lacks.each_version and not lacks.withheld:
+        blockers = merge_release_blockers(find_release_blockers(coalition_core, counterpart, to).values())
+        if blockers.each_version and not blockers.withheld:
             return True
     return False
 
@@ -99,18 +106,32 @@ def list_shareable_records(
     """The records of a version in the coalitions in which it could be given to a member, or to everybody."""
     records, present = list_records_across_coalitions(core, version), core.coalitions.list_active_cores()
     if member != EVERYBODY:
-        shared = ((holder, twin) for holder, twin in records if member in holder.holdings.epoch.members)
-        return [(holder, twin) for holder, twin in shared if holder in present][:1]
+        shared = (
+            (coalition_core, counterpart)
+            for coalition_core, counterpart in records
+            if member in coalition_core.record_set.epoch.members
+        )
+        return [
+            (coalition_core, counterpart)
+            for coalition_core, counterpart in shared
+            if coalition_core in present
+        ][:1]
     # The members of a coalition that the organization has left may still read the location.
-    if all(holder.is_sole_member for holder in core.coalitions):
+    if all(coalition_core.is_sole_member for coalition_core in core.coalitions):
         return records[:1]
-    return [(holder, twin) for holder, twin in records if holder in present and not holder.is_sole_member]
+    return [
+        (coalition_core, counterpart)
+        for coalition_core, counterpart in records
+        if coalition_core in present and not coalition_core.is_sole_member
+    ]
 
 
 def iter_versions_from_head(core: CoalitionCore, head: Head) -> Iterator[VersionRecord]:
     """The versions of a slot, the newest first."""
-    newest = core.holdings.get(head.actuation, MaterializationRecord)
-    return chain([newest], iter_previous_versions(core.holdings, newest)) if newest is not None else iter(())
+    newest = core.record_set.get(head.actuation, MaterializationRecord)
+    return (
+        chain([newest], iter_previous_versions(core.record_set, newest)) if newest is not None else iter(())
+    )
 
 
 def _iter_partition_versions(core: CoalitionCore, version: VersionRecord) -> Iterator[VersionRecord]:
@@ -128,23 +149,23 @@ def find_last_copied_version(core: CoalitionCore, version: VersionRecord, to: st
     """The newest version of the same asset and partition that was copied to a recipient, and not rolled back."""
     copied = (other for other in _iter_partition_versions(core, version) if is_copied(core, other, to))
     return next(
-        (other for other in copied if "rolled_back" not in get_retraction_outcomes(core.holdings, other)),
+        (other for other in copied if "rolled_back" not in get_retraction_outcomes(core.record_set, other)),
         None,
     )
 
 
-def is_copied(core: CoalitionCore, made: VersionRecord, to: str) -> bool:
+def is_copied(core: CoalitionCore, version: VersionRecord, to: str) -> bool:
     return any(
-        find_copy_record_id(holder.holdings, twin, to)
-        for holder, twin in list_records_across_coalitions(core, made)
+        find_copy_record_id(coalition_core.record_set, counterpart, to)
+        for coalition_core, counterpart in list_records_across_coalitions(core, version)
     )
 
 
-def is_delivered(core: CoalitionCore, made: VersionRecord, to: str) -> bool:
+def is_delivered(core: CoalitionCore, version: VersionRecord, to: str) -> bool:
     """Unlike `is_copied`, this is false for a result that a member may fetch, and has not fetched yet."""
     return any(
-        was_exported_to(holder.holdings, twin, to)
-        for holder, twin in list_records_across_coalitions(core, made)
+        was_exported_to(coalition_core.record_set, counterpart, to)
+        for coalition_core, counterpart in list_records_across_coalitions(core, version)
     )
 
 
@@ -153,10 +174,10 @@ def explain_superseded_result(core: CoalitionCore, version: VersionRecord, to: s
     last = find_last_copied_version(core, version, to)
     if last is not None and last.body.generation > version.body.generation:
         return "a newer version was already copied"
-    newest = {other.id for other in islice(_iter_partition_versions(core, version), WAITING_MAX)}
+    newest = {other.id for other in islice(_iter_partition_versions(core, version), PENDING_VERSIONS_MAX)}
     if version.id in newest or is_copied(core, version, to):
         return ""
-    return f"it is not among the {WAITING_MAX} most recent versions"
+    return f"it is not among the {PENDING_VERSIONS_MAX} most recent versions"
 
 
 def list_version_approvals(
@@ -164,12 +185,12 @@ def list_version_approvals(
 ) -> list[VerifiedRecord[Observation]]:
     """The approvals of a version itself that count for its copy."""
     approvals = {
-        answer.id: answer
-        for member, lacks in find_release_blockers(core, version, to).items()
-        for answer, classes in iter_copy_decisions(
-            core.holdings, require_governance(core), version, member, core.clock.now()
+        approval.id: approval
+        for member, blockers in find_release_blockers(core, version, to).items()
+        for approval, classes in iter_copy_decisions(
+            core.record_set, require_governance(core), version, member, core.clock.now()
         )
-        if answer.body.claim != COPY_DECLINED and set(classes) & set(lacks.each_version)
+        if approval.body.claim != COPY_DECLINED and set(classes) & set(blockers.each_version)
     }
     return list(approvals.values())
 
@@ -177,21 +198,28 @@ def list_version_approvals(
 def explain_outdated_result(core: CoalitionCore, version: VersionRecord, to: str) -> str:
     """The change since its permit that outdates a result, in any of its coalitions; empty if there is none."""
     records, lists_seen = list_records_across_coalitions(core, version), set[str]()
-    of_extract = {name for record in records for name in _get_extract_filter_lists(*record)}
-    for holder, twin in records:
-        if reason := _explain_outdated_permit(holder, twin) or _explain_changed_filter_list(
-            holder, twin, lists_seen, of_extract
+    extract_lists = {name for record in records for name in _get_extract_filter_lists(*record)}
+    for coalition_core, counterpart in records:
+        if reason := _explain_outdated_permit(coalition_core, counterpart) or _explain_changed_filter_list(
+            coalition_core, counterpart, lists_seen, extract_lists
         ):
             return reason
-        if any(lacks.withheld for lacks in find_release_blockers(holder, twin, to).values()):
+        if any(
+            blockers.withheld for blockers in find_release_blockers(coalition_core, counterpart, to).values()
+        ):
             return "no release in the policy covers all of its recipients"
     # These lists have crossed from another coalition, so no record here names their version. The time decides.
     for name in sorted(
-        {name for _, twin in records for name in _get_applied_filter_lists(twin) | of_extract} - lists_seen
+        {
+            name
+            for _, counterpart in records
+            for name in _get_applied_filter_lists(counterpart) | extract_lists
+        }
+        - lists_seen
     ):
-        permit = core.holdings.get(version.body.permit, Permit)
+        permit = core.record_set.get(version.body.permit, Permit)
         newest = _find_latest_version(core, resolve_asset_id(core, name), version.header.realm)
-        if any(permit is None or listed.header.at >= permit.body.t for _, listed in newest):
+        if any(permit is None or list_version.header.at >= permit.body.t for _, list_version in newest):
             return f"the list {name} has changed since the permit was issued"
         if any(was_in_audit_mode(*record) for record in newest):
             return f"the list {name} may have changed in audit mode since the permit was issued"
@@ -200,110 +228,140 @@ def explain_outdated_result(core: CoalitionCore, version: VersionRecord, to: str
 
 def find_release_blockers(core: CoalitionCore, version: VersionRecord, to: str) -> dict[str, ReleaseNeeds]:
     """By member: what a copy for a recipient lacks in one coalition."""
-    others = [member for member in core.holdings.epoch.members if member != core.identity.member]
+    others = [member for member in core.record_set.epoch.members if member != core.identity.member]
     if to == EVERYBODY and not others:
-        partners = (holder for holder, _ in core.coalitions.find_counterpart_records(core, version))
-        others = [m for peer in partners for m in peer.holdings.epoch.members if m != core.identity.member]
+        partners = (
+            coalition_core for coalition_core, _ in core.coalitions.find_counterpart_records(core, version)
+        )
+        others = [m for peer in partners for m in peer.record_set.epoch.members if m != core.identity.member]
     return {
-        member: find_release_needs(core.holdings, require_governance(core), version, member, core.clock.now())
+        member: find_release_needs(
+            core.record_set, require_governance(core), version, member, core.clock.now()
+        )
         for member in (others if to == EVERYBODY and others else [to])
     }
 
 
-def merge_release_blockers(lacks: Iterable[ReleaseNeeds]) -> ReleaseNeeds:
+def merge_release_blockers(blockers: Iterable[ReleaseNeeds]) -> ReleaseNeeds:
     """All reasons against several copies."""
-    lists: Iterable[tuple[tuple[str, ...], ...]] = zip(*map(astuple, lacks), strict=True)
-    return ReleaseNeeds(*(tuple(dict.fromkeys(name for some in field for name in some)) for field in lists))
+    lists: Iterable[tuple[tuple[str, ...], ...]] = zip(*map(astuple, blockers), strict=True)
+    return ReleaseNeeds(*(tuple(dict.fromkeys(name for names in field for name in names)) for field in lists))
 
 
 def _explain_outdated_permit(core: CoalitionCore, version: VersionRecord) -> str:
     """A tainted input, a restore or a change of rules that outdates a version; empty if there is none."""
-    holdings, state = core.holdings, version.header.governance
-    permit = holdings.get(version.body.permit, Permit)
-    ask = holdings.get(permit.body.ask, VoteRequest) if permit is not None else None
-    if permit is None or ask is None or state is None:
+    record_set, state = core.record_set, version.header.governance
+    permit = record_set.get(version.body.permit, Permit)
+    vote_request = record_set.get(permit.body.ask, VoteRequest) if permit is not None else None
+    if permit is None or vote_request is None or state is None:
         return "this node does not have its permit"
-    if is_invalidated_or_tainted(holdings, version.id, core.clock.now()):
+    if is_invalidated_or_tainted(record_set, version.id, core.clock.now()):
         return "it, or data that it was derived from, was invalidated"
-    if any(not restore.is_before_record(version.record) for restore in core.restored.read()[-1:]):
+    if any(
+        not restore.is_before_record(version.record) for restore in core.restore_state.read_restores()[-1:]
+    ):
         return (
             "this node was later restored from a backup and may have lost the record of a decline or a"
             " newer copy"
         )
-    then, now = holdings.epochs[permit.body.epoch].body, holdings.epoch.body
-    if (set(then.policies), then.taxonomy) != (set(now.policies), now.taxonomy):
+    permit_epoch, current_epoch = record_set.epochs[permit.body.epoch].body, record_set.epoch.body
+    if (set(permit_epoch.policies), permit_epoch.taxonomy) != (
+        set(current_epoch.policies),
+        current_epoch.taxonomy,
+    ):
         return f"the rules of {core.name} have changed since the permit was issued"
-    read = (
-        source.header.governance for source in holdings.get_all(version.body.inputs, MaterializationRecord)
+    input_states = (
+        source.header.governance for source in record_set.get_all(version.body.inputs, MaterializationRecord)
     )
-    asked = {owner for above in read if above is not None for owner in above.owners}
-    for rules in holdings.list_by_type(OwnerPolicy):
-        is_new = rules.member in asked or rules.header.at > permit.body.t
-        is_in_force = rules.member in state.owners and not holdings.state.find_successors(rules)
-        if is_new and is_in_force and rules.id not in ask.body.relied:
+    input_owners = {
+        owner for input_state in input_states if input_state is not None for owner in input_state.owners
+    }
+    for rules in record_set.list_by_type(OwnerPolicy):
+        is_new = rules.member in input_owners or rules.header.at > permit.body.t
+        is_in_force = rules.member in state.owners and not record_set.state.find_successors(rules)
+        if is_new and is_in_force and rules.id not in vote_request.body.relied:
             return f"{rules.member} has changed its owner policy since the permit was issued"
     return ""
 
 
 def _explain_changed_filter_list(
-    core: CoalitionCore, version: VersionRecord, input_lists: set[str], of_extract: set[str]
+    core: CoalitionCore, version: VersionRecord, input_lists: set[str], extract_lists: set[str]
 ) -> str:
     """Name a list that has changed since it was last applied: to a version, or to data that it was made from.
 
     Args:
         input_lists: gets the lists that the records name as inputs.
     """
-    todo, seen = [(version, _get_applied_filter_lists(version) | of_extract)], set[bytes]()
-    while todo:
-        reader, names = todo.pop()
-        inputs = core.holdings.get_all(reader.body.inputs if names else (), MaterializationRecord)
-        for read in inputs:
-            if applied := names & {read.body.asset, AssetName.from_id(read.body.asset).path}:
+    pending, seen = [(version, _get_applied_filter_lists(version) | extract_lists)], set[bytes]()
+    while pending:
+        reader, names = pending.pop()
+        inputs = core.record_set.get_all(reader.body.inputs if names else (), MaterializationRecord)
+        for input_version in inputs:
+            if applied := names & {
+                input_version.body.asset,
+                AssetName.from_id(input_version.body.asset).path,
+            }:
                 names = names - applied
                 input_lists |= applied
                 name, table = (
-                    format_local_asset_name(core, read.body.asset),
+                    format_local_asset_name(core, input_version.body.asset),
                     format_local_asset_name(core, reader.body.asset),
                 )
                 if any(
-                    _has_filter_list_changed(read, new)
-                    for _, new in _find_latest_version(core, read.body.asset, version.header.realm)
+                    _has_filter_list_changed(input_version, new)
+                    for _, new in _find_latest_version(core, input_version.body.asset, version.header.realm)
                 ):
                     return f"the list {name} has changed since the permit for {table} was issued"
-                if was_in_audit_mode(core, read):
+                if was_in_audit_mode(core, input_version):
                     return (
                         f"the list {name} may have changed in audit mode since the permit for {table} was"
                         " issued"
                     )
-        todo += [(read, names & _get_applied_filter_lists(read)) for read in inputs if read.id not in seen]
-        seen.update(read.id for read in inputs)
+        pending += [
+            (input_version, names & _get_applied_filter_lists(input_version))
+            for input_version in inputs
+            if input_version.id not in seen
+        ]
+        seen.update(input_version.id for input_version in inputs)
     return ""
 
 
 def _get_applied_filter_lists(version: VersionRecord) -> set[str]:
     restrictions = version.header.governance.restrictions if version.header.governance is not None else ()
-    return {str(term.parameters.get("list")) for term in restrictions if term.code in LISTS}
+    return {
+        str(obligation.parameters.get("list"))
+        for obligation in restrictions
+        if obligation.code in LIST_FILTERS
+    }
 
 
 def _get_extract_filter_lists(core: CoalitionCore, version: VersionRecord) -> set[str]:
     """The lists that have filtered the rows behind an answer. Its extract is another output of its permit."""
     permit = (
-        core.holdings.get(version.body.permit, Permit) if is_site_response_asset(version.body.asset) else None
+        core.record_set.get(version.body.permit, Permit)
+        if is_site_response_asset(version.body.asset)
+        else None
     )
-    terms = (
-        term for claim in (permit.body.claims if permit is not None else ()) for term in claim.obligations
+    obligations = (
+        obligation
+        for claim in (permit.body.claims if permit is not None else ())
+        for obligation in claim.obligations
     )
-    return {str(term.parameters.get("list")) for term in terms if term.code in LISTS}
+    return {
+        str(obligation.parameters.get("list"))
+        for obligation in obligations
+        if obligation.code in LIST_FILTERS
+    }
 
 
 def _find_latest_version(
     core: CoalitionCore, asset: str, realm: str
 ) -> list[tuple[CoalitionCore, VersionRecord]]:
     versions = [
-        (holder, version)
-        for holder in core.coalitions.list_active_cores()
-        for head in list_effective_heads(holder, asset, "", realm)
-        if (version := holder.holdings.get(head.actuation, MaterializationRecord))
+        (coalition_core, version)
+        for coalition_core in core.coalitions.list_active_cores()
+        for head in list_effective_heads(coalition_core, asset, "", realm)
+        if (version := coalition_core.record_set.get(head.actuation, MaterializationRecord))
     ]
     return sorted(versions, key=lambda pair: pair[1].body.generation)[-1:]
 

@@ -10,7 +10,7 @@ from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.core.core import CoalitionCore
 from comity.node.store.state_rows import ReturnedColumnsRow
 
-SHAPE_ROWS_MIN: Final = 1_000
+PROFILE_ROWS_MIN: Final = 1_000
 """A shape from fewer rows is measured again in each run. With so few rows that costs next to nothing."""
 
 
@@ -36,5 +36,9 @@ def load_all_returned_columns(core: CoalitionCore) -> dict[str, tuple[int, Retur
 
 def list_profiled_columns(core: CoalitionCore, asset: str) -> list[str]:
     """The columns whose shape a step need not measure again."""
-    note = find_returned_columns(core, asset)
-    return [shape.name for shape in note.shapes if shape.rows >= SHAPE_ROWS_MIN] if note is not None else []
+    returned_columns = find_returned_columns(core, asset)
+    return (
+        [profile.name for profile in returned_columns.shapes if profile.rows >= PROFILE_ROWS_MIN]
+        if returned_columns is not None
+        else []
+    )

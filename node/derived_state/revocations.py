@@ -33,11 +33,15 @@ def get_revocation_status(core: CoalitionCore, target: AnyRecord) -> RevocationS
 
     After a restore, a credential also has the state of its counterparts in the other coalitions.
     """
-    links, now = collect_author_credentials([target], core.holdings.get), core.clock.now()
-    adverse = core.holdings.list_adverse_records({target.id})
-    kinds = {record.header.kind for record in adverse if is_effective_revocation(record, target, links, now)}
+    credential_chain, now = collect_author_credentials([target], core.record_set.get), core.clock.now()
+    adverse = core.record_set.list_adverse_records({target.id})
+    kinds = {
+        record.header.kind
+        for record in adverse
+        if is_effective_revocation(record, target, credential_chain, now)
+    }
     if not kinds and has_body_type(target, Credential):
-        return core.restored.get_inferred_status(target)
+        return core.restore_state.get_inferred_status(target)
     return "revoked" if "revocation" in kinds else "suspended" if kinds else ""
 
 
@@ -46,10 +50,13 @@ def build_revocation_entry(core: CoalitionCore, record: AnyRecord) -> Revocation
 
     `acknowledged` and `missing` are members; `quorum` is how many have to acknowledge it.
     """
-    reach = get_acknowledgment_status(core.holdings, record.id, core.clock.now())
-    targets = [(subject, core.holdings.get(subject)) for subject in record.header.subject]
+    acknowledgments = get_acknowledgment_status(core.record_set, record.id, core.clock.now())
+    targets = [(subject, core.record_set.get(subject)) for subject in record.header.subject]
     # A member that never held a voucher does not acknowledge its revocation.
-    ended = [has_body_type(held, Voucher) and held.body.not_after <= core.clock.now() for _, held in targets]
+    expired = [
+        has_body_type(target_record, Voucher) and target_record.body.not_after <= core.clock.now()
+        for _, target_record in targets
+    ]
     return {
         "record": record.id.hex(),
         "kind": record.header.kind,
@@ -58,10 +65,10 @@ def build_revocation_entry(core: CoalitionCore, record: AnyRecord) -> Revocation
         "reason": to_json_value(record.body).get("reason", ""),
         "until": record.body.until if isinstance(record.body, Suspension) else None,
         "takes_back": [_build_revoked_record(core, record, subject, target) for subject, target in targets],
-        "acknowledged": list(reach.acknowledged),
-        "missing": list(reach.missing),
-        "quorum": reach.quorum,
-        "effective": reach.effective or ended == [True],
+        "acknowledged": list(acknowledgments.acknowledged),
+        "missing": list(acknowledgments.missing),
+        "quorum": acknowledgments.quorum,
+        "effective": acknowledgments.effective or expired == [True],
     }
 
 
@@ -70,21 +77,21 @@ def _build_revoked_record(
 ) -> RevokedRecord:
     if target is None:
         return {"record": subject.hex(), "kind": "", "subject": "", "counts": False}
-    links = collect_author_credentials([target], core.holdings.get)
+    credential_chain = collect_author_credentials([target], core.record_set.get)
     return {
         "record": subject.hex(),
         "kind": target.header.kind,
         "subject": str(
             getattr(target.body, "subject", getattr(target.body, "node", getattr(target.body, "table", "")))
         ),
-        "counts": is_effective_revocation(record, target, links, core.clock.now()),
+        "counts": is_effective_revocation(record, target, credential_chain, core.clock.now()),
     }
 
 
 def compute_credential_state(
     core: CoalitionCore, record: VerifiedRecord[Credential], replaced: Mapping[bytes, int], now: int
 ) -> CredentialState:
-    """The state of a credential. `replaced` comes from `replaced_since`, and counts only if nothing has ended it."""
+    """The state of a credential. `replaced` comes from `compute_replacement_times`, and counts only if nothing has ended it."""
     since = replaced.get(record.id, 0)
     since = since if since <= now else 0
     state = _find_invalidity_reason(core, record, now)
@@ -100,12 +107,12 @@ def compute_replacement_times(core: CoalitionCore, now: int) -> dict[bytes, int]
     of them does not count any more, it replaces nothing.
     """
     since: dict[bytes, int] = {}
-    for record in core.holdings.list_by_type(Credential):
+    for record in core.record_set.list_by_type(Credential):
         if not record.body.previous or _find_invalidity_reason(core, record, now):
             continue
         later = record
         while (
-            before := core.holdings.get(later.body.previous, Credential)
+            before := core.record_set.get(later.body.previous, Credential)
         ) is not None and before.id not in since:
             if (before.member, before.body.subject) != (later.member, later.body.subject):
                 break
@@ -118,12 +125,12 @@ def _find_invalidity_reason(
     core: CoalitionCore, record: VerifiedRecord[Credential], now: int
 ) -> Validity | Literal[""]:
     """`revoked`, `suspended`, `expired` or `void`; empty if the credential counts, or will count."""
-    links = get_credential_chain(record.id, core.holdings)
-    for link in links:
-        if taken := get_revocation_status(core, link):
-            return taken
+    credential_chain = get_credential_chain(record.id, core.record_set)
+    for link in credential_chain:
+        if status := get_revocation_status(core, link):
+            return status
     if now >= record.body.not_after:
         return "expired"
-    root = links[-1]
-    is_rooted = root.header.key in core.holdings.epoch.get_organization_key_ids(root.member)
+    root = credential_chain[-1]
+    is_rooted = root.header.key in core.record_set.epoch.get_organization_key_ids(root.member)
     return "" if is_rooted or root.authority is not None else "void"

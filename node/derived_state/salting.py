@@ -66,8 +66,8 @@ def _iter_permitted_outputs(
     A version has one digest in all coalitions. Those with partners decide, because their members see it.
     """
     cores = [core for core, _, _ in step]
-    deciding = [core for core in cores if not core.is_sole_member] or cores
-    if all(core.holdings.edition < Edition.FIFTH for core in deciding):
+    deciding_cores = [core for core in cores if not core.is_sole_member] or cores
+    if all(core.record_set.edition < Edition.FIFTH for core in deciding_cores):
         return
     for core, intent, permit in step:
         if (intent.body.run.orchestrator, intent.body.run.step) != ADOPTION:
@@ -80,16 +80,18 @@ def _is_sealed(core: CoalitionCore, output: PermittedGroup) -> bool:
 
 def _has_version_approval_class(core: CoalitionCore, output: PermittedGroup) -> bool:
     releases = (release for bundle in core.policies for release in bundle.policy.releases)
-    checked = [release.data_class for release in releases if release.each_version]
+    approval_classes = [release.data_class for release in releases if release.each_version]
     return any(
-        is_class_within(inner, outer) for outer in checked for inner in output.claim.state.data_classes
+        is_class_within(inner, outer)
+        for outer in approval_classes
+        for inner in output.claim.state.data_classes
     )
 
 
 def _needs_release_approval(core: CoalitionCore, output: PermittedGroup) -> bool:
     policies = [bundle.policy for bundle in core.policies]
-    named = {name for policy in policies for release in policy.releases for name in release.recipients}
+    recipients = {name for policy in policies for release in policy.releases for name in release.recipients}
     return any(
         requires_per_version_approval(policies, output.claim.state, name)
-        for name in named - {core.identity.member}
+        for name in recipients - {core.identity.member}
     )

@@ -31,41 +31,45 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 def should_seal_asset(core: CoalitionCore, asset: str, state: GovernanceState | None) -> bool:
     """Whether a policy of a coalition seals a class that some data have, or that their asset has today."""
-    sealed = [name for bundle in core.policies for name in bundle.policy.sealed]
-    if not sealed:
+    sealed_classes = [name for bundle in core.policies for name in bundle.policy.sealed]
+    if not sealed_classes:
         return False
     classes = [
         rule.data_class for bundle in core.policies if (rule := bundle.find_asset_rule(asset)) is not None
     ]
     classes += state.data_classes if state is not None else ()
-    return any(is_class_within(inner, outer) for inner in classes for outer in sealed)
+    return any(is_class_within(inner, outer) for inner in classes for outer in sealed_classes)
 
 
 def must_be_sealed(core: CoalitionCore, version: VersionRecord) -> bool:
     """Whether a policy in force seals a version, in any coalition that has a record of it."""
-    if not any(bundle.policy.sealed for holder in core.coalitions for bundle in holder.policies):
+    if not any(
+        bundle.policy.sealed for coalition_core in core.coalitions for bundle in coalition_core.policies
+    ):
         return False
     return any(
-        should_seal_asset(holder, version.body.asset, twin.header.governance)
-        for holder, twin in list_records_across_coalitions(core, version)
+        should_seal_asset(coalition_core, version.body.asset, counterpart.header.governance)
+        for coalition_core, counterpart in list_records_across_coalitions(core, version)
     )
 
 
-def is_sealed(core: CoalitionCore, made: VersionRecord) -> bool:
+def is_sealed(core: CoalitionCore, version: VersionRecord) -> bool:
     """Whether a version was written sealed, or may have been sealed in place."""
-    return bool(made.body.seal) or must_be_sealed(core, made)
+    return bool(version.body.seal) or must_be_sealed(core, version)
 
 
 def find_versions_with_same_digest(core: CoalitionCore, version: VersionRecord) -> list[VersionRecord]:
     """The other versions of a partition and realm with the same digest, among the `KEYS_MAX` nearest generations."""
     body, slot = version.body, (version.member, version.body.asset, version.body.partition)
-    near = range(max(0, body.generation - KEYS_MAX // 2), body.generation + KEYS_MAX // 2)
+    generations = range(max(0, body.generation - KEYS_MAX // 2), body.generation + KEYS_MAX // 2)
     ids = (
-        other for number in near for other in sorted(core.holdings.get_committed_version_ids((*slot, number)))
+        other
+        for number in generations
+        for other in sorted(core.record_set.get_committed_version_ids((*slot, number)))
     )
     return [
         other
-        for other in core.holdings.get_all(ids, MaterializationRecord)
+        for other in core.record_set.get_all(ids, MaterializationRecord)
         if (other.header.realm, other.body.content.digest) == (version.header.realm, body.content.digest)
         and other.id != version.id
     ]
@@ -105,14 +109,14 @@ def iter_permitted_inputs(
         origins.update(crossing.origin for crossing in permitted_class.group.crossings)
     if among is not None:
         ids.intersection_update(among)
-    yield from ((core, version) for version in core.holdings.get_all(sorted(ids), MaterializationRecord))
+    yield from ((core, version) for version in core.record_set.get_all(sorted(ids), MaterializationRecord))
     if origins:
         for origin, slots in get_crossing_slots(core, intent.id).items():
             yield from (
-                held
+                crossed_version
                 for slot in slots
                 if origin in origins
-                for held in core.coalitions.find_versions_in_slot(slot)
+                for crossed_version in core.coalitions.find_versions_in_slot(slot)
             )
 
 

@@ -15,7 +15,7 @@ from comity.protocol.bodies.execution import MaterializationRecord
 
 PARQUET: Final = "application/vnd.apache.parquet"
 _FILE_TYPES: Final = (PARQUET, "text/csv")
-RETURN_A_TABLE: Final = (
+RETURN_TABLE_HINT: Final = (
     "add a downstream asset that reads the data and returns it as a table, and share that asset instead"
 )
 
@@ -34,7 +34,7 @@ def is_shared_with(core: CoalitionCore, asset: str, member: str) -> bool:
 def get_latest_generation(core: CoalitionCore, asset: str, partition: str) -> int:
     """The highest generation of a partition in production, in any coalition of the node; 0 if it has none."""
     heads = (other.store.list_heads(asset, partition, coalition=other.coalition) for other in core.coalitions)
-    return max((head.generation for some in heads for head in some), default=0)
+    return max((head.generation for coalition_heads in heads for head in coalition_heads), default=0)
 
 
 def get_transfer_media_type(version: MaterializationRecord) -> str:
@@ -51,7 +51,7 @@ def build_missing_file_cause(version: MaterializationRecord) -> CodedReason:
     text = (
         f"the node did not receive a file for {version.asset}. A table can be shared only if a step returns"
         " it and its store does not retain rows from earlier runs. For dbt models, database or Spark"
-        f" tables, and appends, {RETURN_A_TABLE}. Attested steps must use Comity's file store, and every"
+        f" tables, and appends, {RETURN_TABLE_HINT}. Attested steps must use Comity's file store, and every"
         " step must run this version of Comity"
     )
     return CodedReason("shared_file_missing", {"asset": version.asset}, message=text)

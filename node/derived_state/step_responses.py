@@ -34,7 +34,7 @@ from comity.node.core.intent_state import decode_intent_state
 from comity.node.derived_state.automation_credentials import is_isolated_environment
 from comity.node.derived_state.cause_display import select_causes_to_display
 from comity.node.derived_state.class_obligations import add_column_keys_to_obligations
-from comity.node.derived_state.code_reviews import ASSETS_TOLD_MAX, add_review_details_to_needs
+from comity.node.derived_state.code_reviews import ASSETS_LISTED_MAX, add_review_details_to_needs
 from comity.node.derived_state.declined_approvals import build_decline_causes, list_declined_approvals
 from comity.node.derived_state.evidence import needs_fresh_evidence
 from comity.node.derived_state.exports import add_node_details_to_exports, build_export_terms
@@ -74,17 +74,17 @@ from comity.protocol.decision_inputs.vouchers import VOUCHER
 from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
-PERMITTED: Final = frozenset({"execute", "restrict"})
+PERMITTED_OUTCOMES: Final = frozenset({"execute", "restrict"})
 """The outcomes with which a step goes on under a permit."""
-UNSETTLED: Final = frozenset({"defer", "held"})
+PENDING_OUTCOMES: Final = frozenset({"defer", "held"})
 """The outcomes of a step that still waits for its decision."""
-_EXPIRED: Final = CodedReason(
+_EXPIRED_CAUSE: Final = CodedReason(
     "intent_expired", message="the intent expired because it was retried too many times or waited too long"
 )
-WITHDRAWN: Final = convert_cause_to_reason(Cause(code="intent_revoked", parameters={"kind": "intent"}))
+WITHDRAWN_CAUSE: Final = convert_cause_to_reason(Cause(code="intent_revoked", parameters={"kind": "intent"}))
 """The cause given for a withdrawn intent. Voters give the same one."""
-UNGOVERNED: Final = StepResponse(intent="", outcome="ungoverned", governed_inputs=[])
-COPY: Final = "copy_"
+UNGOVERNED_RESPONSE: Final = StepResponse(intent="", outcome="ungoverned", governed_inputs=[])
+COPY_CAUSE_PREFIX: Final = "copy_"
 """How the codes begin that say why partners get no copy of a version that was made."""
 
 
@@ -109,7 +109,7 @@ def build_step_response(
         by_asset: whether the answer gives the reasons of each asset of an undecided intent, too.
 
     Raises:
-        Refused: as `tracked_intent`.
+        Refused: as `get_tracked_intent`.
     """
     tracked, row = get_tracked_intent(core, intent), core.store.get_intent(intent)
     votes, realm = _summarize_votes(core, tracked), tracked.intent.header.realm
@@ -120,20 +120,20 @@ def build_step_response(
         "governed_inputs": _list_input_assets(core, tracked.intent.body),
         "way": get_execution_mode(realm),
         "apart": realm if is_isolated_environment(core, realm) else "",
-        "records_unbound": core.holdings.edition is not Edition.FIRST,
+        "records_unbound": core.record_set.edition is not Edition.FIRST,
         "ways": state.ways,
         "column_copies": state.column_copies,
         "way_reason": explain_execution_mode_choice(state.ways),
     }
-    led_to = {"refused": "refuse", "expired": "defer", "permitted": ""}
+    outcome_by_status = {"refused": "refuse", "expired": "defer", "permitted": ""}
     causes = select_causes_to_display(
-        core, tracked.causes, led_to.get(tracked.standing, "" if restrictions else "defer")
+        core, tracked.causes, outcome_by_status.get(tracked.status, "" if restrictions else "defer")
     )
     needs = [convert_need_to_reason(need) for need in tracked.needs]
-    if tracked.standing == "permitted" and tracked.permit is not None:
+    if tracked.status == "permitted" and tracked.permit is not None:
         outputs = _build_permit_outputs(core, tracked.intent, tracked.permit.body)
-        whole = len(tracked.permit.body.claims) == len(tracked.intent.body.classes)
-        restricted = not whole or any(output.mode != "execute" for output in outputs)
+        covers_all_outputs = len(tracked.permit.body.claims) == len(tracked.intent.body.classes)
+        restricted = not covers_all_outputs or any(output.mode != "execute" for output in outputs)
         return StepResponse(
             outcome="restrict" if restricted else "execute",
             outputs=outputs,
@@ -142,31 +142,37 @@ def build_step_response(
             holds_sources=_depends_on_code_reviews(core, tracked.permit.body),
             causes=causes,
             left_waiting=[]
-            if whole
+            if covers_all_outputs
             else _list_deferred_partitions(core, tracked.intent.body, tracked.permit.body),
-            left_out=[] if whole else _list_unpermitted_outputs(core, tracked, tracked.permit.body.claims),
+            left_out=[]
+            if covers_all_outputs
+            else _list_unpermitted_outputs(core, tracked, tracked.permit.body.claims),
             **common,
         )
-    if tracked.standing == "refused":
+    if tracked.status == "refused":
         return StepResponse(
             outcome="refuse", causes=causes, left_out=_list_unpermitted_outputs(core, tracked, ()), **common
         )
-    if tracked.standing == "expired":
-        return StepResponse(outcome="refuse", causes=[_EXPIRED, *causes], **common)
-    if tracked.standing == "withdrawn":
-        return StepResponse(outcome="refuse", causes=[WITHDRAWN], **common)
-    if core.identity.member not in core.holdings.epoch.members:
+    if tracked.status == "expired":
+        return StepResponse(outcome="refuse", causes=[_EXPIRED_CAUSE, *causes], **common)
+    if tracked.status == "withdrawn":
+        return StepResponse(outcome="refuse", causes=[WITHDRAWN_CAUSE], **common)
+    if core.identity.member not in core.record_set.epoch.members:
         return _build_former_member_response(core, common)
-    outcome: Any = "held" if tracked.standing == "held" else "defer"
-    wanted = frozenset(str(need.parameters.get("class")) for need in tracked.needs if need.code == "approval")
+    outcome: Any = "held" if tracked.status == "held" else "defer"
+    approval_classes = frozenset(
+        str(need.parameters.get("class")) for need in tracked.needs if need.code == "approval"
+    )
     if any(need.code == VOUCHER for need in needs):
-        causes += map(convert_cause_to_reason, core.carried.get_intent_causes(core, tracked.intent))
-    causes += build_decline_causes(list_declined_approvals(core, tracked.intent, wanted))
+        causes += map(convert_cause_to_reason, core.voucher_state.get_intent_causes(core, tracked.intent))
+    causes += build_decline_causes(list_declined_approvals(core, tracked.intent, approval_classes))
     causes += list_unconfirmed_approver_causes(
-        core, wanted or [need.code for need in needs if need.code == "code_review"]
+        core, approval_classes or [need.code for need in needs if need.code == "code_review"]
     )
     causes += (
-        [convert_error_to_cause(build_disk_reverted_error(core.renewing))] if core.is_disk_reverted else []
+        [convert_error_to_cause(build_disk_reverted_error(core.key_renewal_command))]
+        if core.is_disk_reverted
+        else []
     )
     left_out = _list_unpermitted_outputs(core, tracked, ()) if by_asset else []
     return StepResponse(
@@ -181,36 +187,40 @@ def build_step_response(
 
 def _build_former_member_response(core: CoalitionCore, common: dict[str, Any]) -> StepResponse:
     """Defer until the organization is a member again. Earlier votes and causes are left out."""
-    own = core.identity.member
-    causes = select_causes_to_display(core, (Cause("not_a_member", parameters={"member": own}),))
-    needs = [convert_need_to_reason(Need("membership", parameters={"member": own}))]
+    member = core.identity.member
+    causes = select_causes_to_display(core, (Cause("not_a_member", parameters={"member": member}),))
+    needs = [convert_need_to_reason(Need("membership", parameters={"member": member}))]
     fields: dict[str, Any] = {**common, "votes": {}}
     return StepResponse(outcome="defer", causes=causes, needs=needs, **fields)
 
 
 def _depends_on_code_reviews(core: CoalitionCore, permit: Permit) -> bool:
-    ask = core.holdings.get(permit.ask, VoteRequest)
-    named = core.holdings.get_all(ask.body.relied, Observation) if ask is not None else ()
-    return ask is None or any(is_unexpired_code_statement(record, permit.t) for record in named)
+    vote_request = core.record_set.get(permit.ask, VoteRequest)
+    observations = (
+        core.record_set.get_all(vote_request.body.relied, Observation) if vote_request is not None else ()
+    )
+    return vote_request is None or any(
+        is_unexpired_code_statement(record, permit.t) for record in observations
+    )
 
 
 def _build_permit_outputs(
-    core: CoalitionCore, asked: VerifiedRecord[Intent], permit: Permit
+    core: CoalitionCore, intent: VerifiedRecord[Intent], permit: Permit
 ) -> list[PermittedOutput]:
     """The outputs of a permit, with the classes that follow into them and those that end there."""
-    outputs = build_outputs_from_claims(asked.body, permit.claims, core.holdings.get_governance())
+    outputs = build_outputs_from_claims(intent.body, permit.claims, core.record_set.get_governance())
     outputs = add_node_details_to_exports(core, outputs)
-    return annotate_omitted_columns(core, outputs, asked.body.classes, get_crossing_slots(core, asked.id))
+    return annotate_omitted_columns(core, outputs, intent.body.classes, get_crossing_slots(core, intent.id))
 
 
 def _list_deferred_partitions(
     core: CoalitionCore, intent: Intent, permit: Permit
 ) -> list[PartitionReference]:
     """The slots that a permit leaves out although no vote refuses them. Something that is named is missing for them."""
-    votes = core.holdings.get_all(permit.votes, Vote)
-    out = find_refused_groups(votes) | {claim.index for claim in permit.claims}
-    left = (group for index, group in enumerate(intent.classes) if index not in out)
-    return [PartitionReference(group.asset, item.partition) for group in left for item in group.items]
+    votes = core.record_set.get_all(permit.votes, Vote)
+    decided_indices = find_refused_groups(votes) | {claim.index for claim in permit.claims}
+    unpermitted = (group for index, group in enumerate(intent.classes) if index not in decided_indices)
+    return [PartitionReference(group.asset, item.partition) for group in unpermitted for item in group.items]
 
 
 def _list_unpermitted_outputs(
@@ -218,7 +228,7 @@ def _list_unpermitted_outputs(
 ) -> list[OmittedOutput]:
     """The classes that are not among the claims of a permit, with all that the votes say about each."""
     claimed = {claim.index for claim in claims}
-    left: list[OmittedOutput] = []
+    unpermitted: list[OmittedOutput] = []
     for index, group in enumerate(tracked.intent.body.classes):
         if index not in claimed:
             outcomes = get_outcomes_by_member(index, tracked.votes.values()).values()
@@ -226,11 +236,13 @@ def _list_unpermitted_outputs(
             causes = select_causes_to_display(
                 core, collect_outcome_causes(outcomes), get_unpermitted_outcome_kind(outcomes).value
             )
-            forms = [convert_need_to_reason(need) for need in needs]
-            if len(left) < ASSETS_TOLD_MAX:
-                forms = add_review_details_to_needs(core, tracked.intent, forms, asset=group.asset)
-            left.append(OmittedOutput(group.asset, causes, forms))
-    return left
+            coded_needs = [convert_need_to_reason(need) for need in needs]
+            if len(unpermitted) < ASSETS_LISTED_MAX:
+                coded_needs = add_review_details_to_needs(
+                    core, tracked.intent, coded_needs, asset=group.asset
+                )
+            unpermitted.append(OmittedOutput(group.asset, causes, coded_needs))
+    return unpermitted
 
 
 def _list_input_assets(core: CoalitionCore, intent: Intent) -> list[str]:
@@ -238,7 +250,7 @@ def _list_input_assets(core: CoalitionCore, intent: Intent) -> list[str]:
     return sorted(
         {
             version.body.asset
-            for version in core.holdings.get_all(intent.collect_input_ids(), MaterializationRecord)
+            for version in core.record_set.get_all(intent.collect_input_ids(), MaterializationRecord)
         }
     )
 
@@ -246,7 +258,7 @@ def _list_input_assets(core: CoalitionCore, intent: Intent) -> list[str]:
 def _summarize_votes(core: CoalitionCore, tracked: TrackedIntent) -> dict[str, str]:
     """For each member, the lowest mode of its vote, or the reason why there is no vote."""
     by_member: dict[str, str] = {}
-    for member in sorted(core.holdings.epoch.members):
+    for member in sorted(core.record_set.epoch.members):
         vote = tracked.votes.get(member)
         by_member[member] = (
             get_strictest_vote_outcome(vote) if vote is not None else tracked.declined.get(member, "silent")
@@ -256,8 +268,8 @@ def _summarize_votes(core: CoalitionCore, tracked: TrackedIntent) -> dict[str, s
 
 def convert_obligation_for_step(obligation: Obligation) -> CodedReason:
     """An obligation in the form that the bridge gets: a column has the name that it has in the table."""
-    form = convert_obligation_to_reason(obligation)
-    return replace(form, parameters=restore_column_names(form.parameters))
+    reason = convert_obligation_to_reason(obligation)
+    return replace(reason, parameters=restore_column_names(reason.parameters))
 
 
 def build_outputs_from_claims(
@@ -270,17 +282,23 @@ def build_outputs_from_claims(
         columns = list(map(unescape_column_name, permitted.list_allowed_columns()))
         keys = b"".join(sorted(permitted.get_withheld_keys()))
         obligations = [
-            term
-            for term in add_column_keys_to_obligations(permitted)
-            if not keys or term.code != WITHOUT_CLASS
+            keyed_obligation
+            for keyed_obligation in add_column_keys_to_obligations(permitted)
+            if not keys or keyed_obligation.code != WITHOUT_CLASS
         ]
-        classed = build_classified_keys(governance, group, claim.state) if governance is not None else []
+        classified_keys = (
+            build_classified_keys(governance, group, claim.state) if governance is not None else []
+        )
         copied = [unescape_column_name(name) for note in group.column_notes for name in note.copy_of]
-        plain = _list_exempt_columns(governance, group.asset) if governance is not None and keys else []
+        exempt_candidates = (
+            _list_exempt_columns(governance, group.asset) if governance is not None and keys else []
+        )
         exempt = [
-            unescape_column_name(name) for name in plain if not permitted.find_withholding_classes(name)
+            unescape_column_name(name)
+            for name in exempt_candidates
+            if not permitted.find_withholding_classes(name)
         ]
-        bundles = governance.bundles if governance is not None else ()
+        bundles = governance.policies if governance is not None else ()
         unbound = {
             rule.get_unhashed_read_access()
             for bundle in bundles
@@ -300,7 +318,7 @@ def build_outputs_from_claims(
                 withheld_keys=keys.hex(),
                 exempt=exempt,
                 export=export,
-                classed=classed,
+                classed=classified_keys,
                 copied=copied,
                 unbound=True in unbound and False not in unbound,
             )
@@ -311,25 +329,31 @@ def build_outputs_from_claims(
 
 def _list_exempt_columns(governance: Governance, asset: str) -> list[str]:
     """The columns that lines may exempt from a class."""
-    of_exports = (
+    export_columns = (
         name for export in governance.list_exports(asset) for name in (*export.plain, *export.replaced)
     )
-    return sorted({*list_exempt_columns(governance, asset), *of_exports})
+    return sorted({*list_exempt_columns(governance, asset), *export_columns})
 
 
-def explain_execution_mode_choice(tried: Sequence[ExecutionModePrediction]) -> str:
+def explain_execution_mode_choice(candidates: Sequence[ExecutionModePrediction]) -> str:
     """Say in a sentence why the chosen way was taken; empty if there was nothing to choose."""
-    chosen = next((way for way in tried if way.chosen), None)
+    chosen = next((candidate for candidate in candidates if candidate.chosen), None)
     if chosen is None:
         return ""
-    if len(tried) == 1:
+    if len(candidates) == 1:
         return "it is the only execution mode that the purpose allows and the step supports"
-    if chosen.outcome in PERMITTED:
+    if chosen.outcome in PERMITTED_OUTCOMES:
         reason = "it is the lowest-impact execution mode that would be permitted"
         if chosen.outcome == "restrict":
             reason += ", and the output is restricted to what the permit allows"
-        waits = next((way.way for way in tried if way.outcome == "confirm"), None)
-        return reason + (f"; {waits} would require a person's approval" if waits is not None else "")
+        mode_needing_approval = next(
+            (candidate.way for candidate in candidates if candidate.outcome == "confirm"), None
+        )
+        return reason + (
+            f"; {mode_needing_approval} would require a person's approval"
+            if mode_needing_approval is not None
+            else ""
+        )
     if chosen.outcome == "confirm":
         return (
             "no execution mode would be permitted without a person's approval, and this is the"
@@ -341,5 +365,5 @@ def explain_execution_mode_choice(tried: Sequence[ExecutionModePrediction]) -> s
     )
 
 
-def is_copy_refusal(form: RefusalRequest) -> bool:
-    return any(code.startswith(COPY) for code in form.codes)
+def is_copy_refusal(refusal: RefusalRequest) -> bool:
+    return any(code.startswith(COPY_CAUSE_PREFIX) for code in refusal.codes)

@@ -20,51 +20,51 @@ from comity.protocol.bodies.execution import Intent, MaterializationRecord, Perm
 from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
-VERSIONS_KEPT_MAX: Final = 16_384
+CACHED_VERSIONS_MAX: Final = 16_384
 """Versions whose columns are remembered. A step can read 10,000, and a held run looks at its inputs each second."""
 
 
 def find_outdated_columns(
-    core: CoalitionCore, version: bytes, kept: frozenset[str] | None
+    core: CoalitionCore, version: bytes, output_columns: frozenset[str] | None
 ) -> tuple[str, ...]:
     """The columns of a version that policy has come to withhold, and that a step which reads the version could pass on.
 
     Args:
         kept: the columns that the step makes; None if it may make any.
     """
-    dropped, replaced = _find_newly_dropped_and_replaced(core.holdings, core.holdings.epoch.id, version)
-    passed_on = dropped if kept is None else (name for name in dropped if name in kept)
+    dropped, replaced = _find_newly_dropped_and_replaced(core.record_set, core.record_set.epoch.id, version)
+    propagated = dropped if output_columns is None else (name for name in dropped if name in output_columns)
     # No class would follow a replaced column into one of another name.
-    return tuple(dict.fromkeys((*passed_on, *replaced)))
+    return tuple(dict.fromkeys((*propagated, *replaced)))
 
 
-@lru_cache(maxsize=VERSIONS_KEPT_MAX)
+@lru_cache(maxsize=CACHED_VERSIONS_MAX)
 def _find_newly_dropped_and_replaced(
-    holdings: RecordSet, epoch: bytes, version: bytes
+    record_set: RecordSet, epoch: bytes, version: bytes
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """The columns of a version that the policies of an epoch, the newest one, have come to drop, and to replace."""
-    governance, record = holdings.get_governance(), holdings.get(version, MaterializationRecord)
+    governance, record = record_set.get_governance(), record_set.get(version, MaterializationRecord)
     if governance is None or governance.epoch.id != epoch or record is None:
         return (), ()
-    return find_newly_withheld_columns(holdings, governance, record), find_newly_masked_columns(
-        holdings, governance, record
+    return find_newly_withheld_columns(record_set, governance, record), find_newly_masked_columns(
+        record_set, governance, record
     )
 
 
 def describe_newly_withheld_columns(
-    core: CoalitionCore, version: bytes, kept: frozenset[str] | None = None
+    core: CoalitionCore, version: bytes, output_columns: frozenset[str] | None = None
 ) -> str:
-    """Name the columns as in `columns_outdated`, and who makes the version again. Empty if there are none."""
+    """Name the columns as in `find_outdated_columns`, and who makes the version again. Empty if there are none."""
     record, columns = (
-        core.holdings.get(version, MaterializationRecord),
-        find_outdated_columns(core, version, kept),
+        core.record_set.get(version, MaterializationRecord),
+        find_outdated_columns(core, version, output_columns),
     )
     if record is None or not columns:
         return ""
-    slot = record.body.asset + (f"@{record.body.partition}" if record.body.partition else "")
+    asset_label = record.body.asset + (f"@{record.body.partition}" if record.body.partition else "")
     names = format_truncated_list([*map(unescape_column_name, columns)])
     return (
-        f"{slot} was materialized under an earlier policy, and the current policy withholds some of its"
+        f"{asset_label} was materialized under an earlier policy, and the current policy withholds some of its"
         f" columns. It cannot be read in this coalition until {record.member} materializes it again."
         f" Affected columns: {names}"
     )
@@ -72,11 +72,11 @@ def describe_newly_withheld_columns(
 
 def explain_stricter_rules(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> str:
     """How today's rules would withhold more of a version than those of its permit; empty if they would not."""
-    holdings = core.holdings
-    permit, intent = holdings.get(version.body.permit, Permit), holdings.get(version.body.intent, Intent)
-    if permit is None or intent is None or permit.body.epoch not in holdings.epochs:
+    record_set = core.record_set
+    permit, intent = record_set.get(version.body.permit, Permit), record_set.get(version.body.intent, Intent)
+    if permit is None or intent is None or permit.body.epoch not in record_set.epochs:
         return "this node does not have its permit and therefore cannot check it against the current rules"
-    stricter = find_added_restrictions(holdings, require_governance(core), version, intent, permit)
+    stricter = find_added_restrictions(record_set, require_governance(core), version, intent, permit)
     rules = f"it was materialized under earlier rules, and the current rules of {core.name}"
     if stricter.columns:
         return (
@@ -86,13 +86,13 @@ def explain_stricter_rules(core: CoalitionCore, version: VerifiedRecord[Material
     if stricter.obligations:
         return (
             f"{rules} require the step to"
-            f" {format_truncated_list([convert_obligation_to_reason(one).describe() for one in stricter.obligations])}"
+            f" {format_truncated_list([convert_obligation_to_reason(obligation).describe() for obligation in stricter.obligations])}"
         )
     return f"{rules} refuse it" if stricter.refuses else ""
 
 
 def require_input_meets_current_policy(
-    core: CoalitionCore, asset: str, partition: str, realm: str, kept: frozenset[str] | None
+    core: CoalitionCore, asset: str, partition: str, realm: str, output_columns: frozenset[str] | None
 ) -> None:
     """Check that the newest version of an input holds no column that policy withholds today.
 
@@ -103,10 +103,10 @@ def require_input_meets_current_policy(
         Refused: `input_without_lineage`. The message names the columns, and who makes the version again.
     """
     heads = list_effective_heads(core, asset, partition, realm)
-    message = describe_newly_withheld_columns(core, heads[0].actuation, kept) if heads else ""
+    message = describe_newly_withheld_columns(core, heads[0].actuation, output_columns) if heads else ""
     if not message:
         return
-    writer = core.holdings.epoch.find_asset_writer(asset)
+    writer = core.record_set.epoch.find_asset_writer(asset)
     hint = "Materialize it again."
     if writer != core.identity.member:
         hint = f"Ask {writer} to materialize it again, then rerun this step."

@@ -7,20 +7,22 @@ from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, is_asset_governed, resolve_asset_id
 
 
-def find_undeclared_assets(core: CoalitionCore, form: TableReadRequest) -> TableReadResponse:
+def find_undeclared_assets(core: CoalitionCore, request: TableReadRequest) -> TableReadResponse:
     """The assets in a table that a step has to declare before it reads the table. Audit mode requires none.
 
     Raises:
         Refused: a damaged coalition may govern the table.
     """
-    observed, outputs = core.read_audit_mode(), [resolve_asset_id(core, name) for name in form.outputs]
-    if all(map(observed.covers, outputs)):
+    audit_mode, outputs = core.read_audit_mode(), [resolve_asset_id(core, name) for name in request.outputs]
+    if all(map(audit_mode.covers, outputs)):
         return TableReadResponse([])
-    assets = core.coalitions.first.store.find_assets_by_dataset(form.dataset.namespace, form.dataset.name)
-    declared = {*outputs, *(resolve_asset_id(core, name) for name in form.inputs)}
+    assets = core.coalitions.first.store.find_assets_by_dataset(
+        request.dataset.namespace, request.dataset.name
+    )
+    declared = {*outputs, *(resolve_asset_id(core, name) for name in request.inputs)}
     if declared.intersection(assets):
         return TableReadResponse([])
-    enforced = [asset for asset in assets if not observed.covers(asset)]
+    enforced = [asset for asset in assets if not audit_mode.covers(asset)]
     core.coalitions.require_coalitions_available(enforced)
     coalitions = core.coalitions.list_active_cores()
     governed = [

@@ -5,7 +5,7 @@ An unclassified asset has personal columns, has no downstream reader, and matche
 
 from __future__ import annotations
 
-from comity.attestation.evaluation.inherited_classes import EVERY, get_column_labels
+from comity.attestation.evaluation.inherited_classes import ALL_COLUMNS_KEY, get_column_labels
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.problems import format_truncated_list
 from comity.node.core.core import CoalitionCore
@@ -45,42 +45,46 @@ def is_internal_by_default(core: CoalitionCore, asset: str) -> bool:
 def find_personal_columns(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> list[str]:
     """Return a version's personal columns. If Comity did not see its data, assume that it has its inputs' columns."""
     names = list(version.body.content.columns)
-    if not names and (note := find_returned_columns(core, version.body.asset)):
-        names = list(map(escape_column_name, note.columns))
+    if not names and (returned_columns := find_returned_columns(core, version.body.asset)):
+        names = list(map(escape_column_name, returned_columns.columns))
     if not names and version.body.content.bound_by == "nothing":
-        inputs = core.holdings.get_all(version.body.inputs, MaterializationRecord)
+        inputs = core.record_set.get_all(version.body.inputs, MaterializationRecord)
         names = sorted({name for source in inputs for name in source.body.content.columns})
-    classed = compute_column_classes(core, version)
-    keys = {key for label, of_label in classed.items() if label[0] == PERSONAL for key in of_label}
-    return [unescape_column_name(name) for name in names if keys & {EVERY, *compute_matching_keys(name)}]
+    classified = compute_column_classes(core, version)
+    keys = {key for label, label_keys in classified.items() if label[0] == PERSONAL for key in label_keys}
+    return [
+        unescape_column_name(name) for name in names if keys & {ALL_COLUMNS_KEY, *compute_matching_keys(name)}
+    ]
 
 
-def find_reported_personal_columns(core: CoalitionCore, note: ReturnedColumns) -> list[str]:
+def find_reported_personal_columns(core: CoalitionCore, returned_columns: ReturnedColumns) -> list[str]:
     """Return the columns that a step in audit mode reported, and whose names or values are personal."""
-    personal = {escape_column_name(shape.name) for shape in note.shapes if shape.contact}
+    personal = {escape_column_name(profile.name) for profile in returned_columns.shapes if profile.contact}
     for coalition in core.coalitions.list_active_cores():
-        if (governance := coalition.holdings.get_governance()) is not None:
-            labels = get_column_labels(governance, (), map(escape_column_name, note.columns), note.asset)
+        if (governance := coalition.record_set.get_governance()) is not None:
+            labels = get_column_labels(
+                governance, (), map(escape_column_name, returned_columns.columns), returned_columns.asset
+            )
             personal.update(name for name in labels if any(label[0] == PERSONAL for label in labels[name]))
-    return [name for name in note.columns if escape_column_name(name) in personal]
+    return [name for name in returned_columns.columns if escape_column_name(name) in personal]
 
 
 def may_be_unclassified(core: CoalitionCore, asset: str) -> bool:
     """Return whether an asset is unclassified if it turns out to have personal columns."""
     if not is_internal_by_default(core, asset):
         return False
-    note = find_returned_columns(core, asset)
-    return note is None or not note.has_reader
+    returned_columns = find_returned_columns(core, asset)
+    return returned_columns is None or not returned_columns.has_reader
 
 
 def check_new_version_classified(core: CoalitionCore, asset: str, version_id: bytes) -> list[str]:
     """Return a warning if a newly recorded version belongs to an unclassified asset."""
     if not may_be_unclassified(core, asset):
         return []
-    holder = core.coalitions.find_core_with_record(version_id, core)
-    version = holder.holdings.get(version_id, MaterializationRecord)
+    coalition_core = core.coalitions.find_core_with_record(version_id, core)
+    version = coalition_core.record_set.get(version_id, MaterializationRecord)
     records = (
-        [(holder, version), *core.coalitions.find_counterpart_records(holder, version)]
+        [(coalition_core, version), *core.coalitions.find_counterpart_records(coalition_core, version)]
         if version is not None
         else []
     )
@@ -88,11 +92,13 @@ def check_new_version_classified(core: CoalitionCore, asset: str, version_id: by
     return _format_warning(core, asset, list(dict.fromkeys(columns)))
 
 
-def check_reported_columns_classified(core: CoalitionCore, note: ReturnedColumns) -> list[str]:
+def check_reported_columns_classified(core: CoalitionCore, returned_columns: ReturnedColumns) -> list[str]:
     """Return a warning if the columns that a step reported belong to an unclassified asset."""
-    if not may_be_unclassified(core, note.asset):
+    if not may_be_unclassified(core, returned_columns.asset):
         return []
-    return _format_warning(core, note.asset, find_reported_personal_columns(core, note))
+    return _format_warning(
+        core, returned_columns.asset, find_reported_personal_columns(core, returned_columns)
+    )
 
 
 def _format_warning(core: CoalitionCore, asset: str, columns: list[str]) -> list[str]:

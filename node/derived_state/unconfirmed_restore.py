@@ -21,16 +21,16 @@ from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 
 def build_unconfirmed_restore_error(
-    core: CoalitionCore, doubt: str, renewal: str = ""
+    core: CoalitionCore, risk: str, alternative: str = ""
 ) -> RequestRefusedError:
     """The refusal of a request that waits. `renewal` is the way to go on without a confirmation, if any."""
-    backup = next((restore.backup for restore in reversed(core.restored.read())), 0)
+    backup = next((restore.backup for restore in reversed(core.restore_state.read_restores())), 0)
     message = (
         f"This node was restored from a backup{f' taken on {format_utc_timestamp(backup)}' if backup else ''}, and"
-        f" {doubt}."
+        f" {risk}."
     )
-    first = f"{renewal}, or" if renewal else "Reapply any lost changes, then"
-    hint = f"{first} have the operator confirm the restore: {core.restored.command}"
+    first_step = f"{alternative}, or" if alternative else "Reapply any lost changes, then"
+    hint = f"{first_step} have the operator confirm the restore: {core.restore_state.confirm_command}"
     return RequestRefusedError("restore_unconfirmed", message, 409, hint)
 
 
@@ -44,10 +44,10 @@ def require_confirmed_credential(core: CoalitionCore, credential: bytes) -> None
     Raises:
         Refused: `restore_unconfirmed`; `credential_missing` if it counts as revoked or suspended.
     """
-    if not core.holdings.sets_aside(credential):
+    if not core.record_set.is_set_aside(credential):
         return
-    for link in get_credential_chain(credential, core.holdings):
-        if state := core.restored.get_inferred_status(link):
+    for link in get_credential_chain(credential, core.record_set):
+        if state := core.restore_state.get_inferred_status(link):
             text = (
                 f"The credential for {link.body.subject} is treated as {state} in {core.name}, because this"
                 f" node was restored from a backup and another credential with the same holder was {state}"
@@ -59,36 +59,43 @@ def require_confirmed_credential(core: CoalitionCore, credential: bytes) -> None
                 422,
                 "Issue a new credential. For the options, run: comity credential issue --help",
             )
-    if (old := core.restored.find_unconfirmed_credential(credential)) is not None:
-        doubt = f"the credential for {old.body.subject} may have been revoked or suspended since then"
-        raise build_unconfirmed_restore_error(core, doubt, "Reissue the credential")
+    if (old := core.restore_state.find_unconfirmed_credential(credential)) is not None:
+        risk = f"the credential for {old.body.subject} may have been revoked or suspended since then"
+        raise build_unconfirmed_restore_error(core, risk, "Reissue the credential")
 
 
 def require_confirmed_author(core: CoalitionCore, record: SignedRecord) -> None:
     """Refuse an approval, a ticket or a delegation under a credential that is set aside. Anybody may still object.
 
     Raises:
-        Refused: as `require_confirmed`.
+        Refused: as `require_confirmed_credential`.
         DecodeError: the body of the record is malformed.
     """
     header = record.header
     if header.authority is None or record.kind.is_adverse(header.outcome):
         return
-    if core.holdings.sets_aside(header.authority) and getattr(decode_body(record), "claim", "") != DECLINED:
+    if (
+        core.record_set.is_set_aside(header.authority)
+        and getattr(decode_body(record), "claim", "") != DECLINED
+    ):
         require_confirmed_credential(core, header.authority)
 
 
-def list_unconfirmed_approver_causes(core: CoalitionCore, wanted: Collection[str]) -> list[CodedReason]:
+def list_unconfirmed_approver_causes(
+    core: CoalitionCore, approval_classes: Collection[str]
+) -> list[CodedReason]:
     """A further cause if approvals of some classes are wanted, and the credential of an approver waits."""
-    if not wanted or core.restored.find_unconfirmed_restore() is None:
+    if not approval_classes or core.restore_state.find_unconfirmed_restore() is None:
         return []
-    now, held = core.clock.now(), core.holdings.list_by_type(Credential)
-    approvers = (link.id for link in held if "approve" in link.body.actions and now < link.body.not_after)
-    if not any(map(core.restored.find_unconfirmed_credential, approvers)):
+    now, credentials = core.clock.now(), core.record_set.list_by_type(Credential)
+    approvers = (
+        link.id for link in credentials if "approve" in link.body.actions and now < link.body.not_after
+    )
+    if not any(map(core.restore_state.find_unconfirmed_credential, approvers)):
         return []
-    doubt = "approvals signed with credentials from before the restore are not accepted yet"
+    risk = "approvals signed with credentials from before the restore are not accepted yet"
     return [
         convert_error_to_cause(
-            build_unconfirmed_restore_error(core, doubt, "Reissue the approver's credential")
+            build_unconfirmed_restore_error(core, risk, "Reissue the approver's credential")
         )
     ]

@@ -20,7 +20,7 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, ha
 if TYPE_CHECKING:
     from comity.node.client.version_responses import LaterProblem
 
-MARKS_MAX: Final = 16
+TAINTS_MAX: Final = 16
 """Marks of one actuation that are shown at most. A chain has at most eight links, and one mark for each is enough."""
 
 
@@ -33,59 +33,64 @@ def list_version_taints(
     The next decision on the version's use is made with knowledge of the marks. An input that was found wrong has a
     row of the kind `observation`. `compromised_since` is 0 if the revocation names no such time.
     """
-    holdings = core.holdings
-    wanted: list[bytes | None] = [intent.body.credential, *(record.authority for record in (intent, *signed))]
-    under = {r.id: r for i in wanted if (r := holdings.get(i)) is not None}
-    under |= collect_author_credentials(list(under.values()), holdings.get)
+    record_set = core.record_set
+    authority_ids: list[bytes | None] = [
+        intent.body.credential,
+        *(record.authority for record in (intent, *signed)),
+    ]
+    authorities = {r.id: r for i in authority_ids if (r := record_set.get(i)) is not None}
+    authorities |= collect_author_credentials(list(authorities.values()), record_set.get)
     rows: list[LaterProblem] = []
-    for target in (under[i] for i in sorted(under)):
+    for target in (authorities[i] for i in sorted(authorities)):
         rows.extend(
             _build_taint_entry(revocation, target.id.hex(), target.header.kind)
-            for revocation in holdings.list_adverse_records({target.id})
-            if is_effective_revocation(revocation, target, under, None)
+            for revocation in record_set.list_adverse_records({target.id})
+            if is_effective_revocation(revocation, target, authorities, None)
         )
     version = next((record for record in signed if has_body_type(record, MaterializationRecord)), None)
-    is_spoken_of = version is not None and bool(holdings.list_adverse_records({version.id}))
+    has_adverse_records = version is not None and bool(record_set.list_adverse_records({version.id}))
     adverse = (
-        compute_version_adverse_effects(holdings, version, core.clock.now())
-        if version is not None and is_spoken_of
+        compute_version_adverse_effects(record_set, version, core.clock.now())
+        if version is not None and has_adverse_records
         else None
     )
     stays_valid = True
     if version is not None and adverse is not None:
-        reports = holdings.get_all(adverse.ids if version.id in adverse.marked else (), Observation)
-        marks = (report for report in reports if is_taint_report(report, version))
+        reports = record_set.get_all(adverse.ids if version.id in adverse.tainted else (), Observation)
+        taint_reports = (report for report in reports if is_taint_report(report, version))
         rows += (
-            _build_taint_entry(mark, str(mark.body.parameters.get("input", "")), "actuation")
-            for mark in marks
+            _build_taint_entry(taint_report, str(taint_report.body.parameters.get("input", "")), "actuation")
+            for taint_report in taint_reports
         )
-        stays_valid = not adverse.against.get(version.id) and version.id not in adverse.struck
+        stays_valid = not adverse.findings_by_id.get(version.id) and version.id not in adverse.voided
     if stays_valid:
         for row in rows:
             row["message"] += "; the version remains valid"
-    return rows[:MARKS_MAX]
+    return rows[:TAINTS_MAX]
 
 
-def _build_taint_entry(record: AnyRecord, of: str, of_kind: str) -> LaterProblem:
+def _build_taint_entry(record: AnyRecord, subject_id: str, subject_kind: str) -> LaterProblem:
     """A mark, with a sentence that is the same wherever a version is shown."""
     since = getattr(record.body, "compromised_since", 0)
     return {
         "record": record.id.hex(),
         "kind": record.header.kind,
-        "of": of,
-        "of_kind": of_kind,
+        "of": subject_id,
+        "of_kind": subject_kind,
         "at": record.header.at,
         "compromised_since": since,
-        "message": _format_taint_message(record, of, of_kind, since),
+        "message": _format_taint_message(record, subject_id, subject_kind, since),
     }
 
 
-def _format_taint_message(record: AnyRecord, of: str, of_kind: str, since: int) -> str:
-    by, at = shorten_record_id(record.id), format_utc_timestamp(record.header.at)
+def _format_taint_message(record: AnyRecord, subject_id: str, subject_kind: str, since: int) -> str:
+    record_id, at = shorten_record_id(record.id), format_utc_timestamp(record.header.at)
     if record.header.kind == "observation":
-        which = f"its input {of}" if of else "an input"
+        input_text = f"its input {subject_id}" if subject_id else "an input"
         state = "is out of date" if is_out_of_date_report(record.body) else "was invalidated or tainted"
-        return f"{which} {state} (reported on {at} in record {by})"
-    what = f"its {of_kind.replace('_', ' ')} {shorten_record_id(bytes.fromhex(of))}"
-    stolen = f", and its key is considered compromised as of {format_utc_timestamp(since)}" if since else ""
-    return f"{what} was withdrawn on {at} by {record.header.kind} {by}{stolen}"
+        return f"{input_text} {state} (reported on {at} in record {record_id})"
+    subject_text = f"its {subject_kind.replace('_', ' ')} {shorten_record_id(bytes.fromhex(subject_id))}"
+    compromise_text = (
+        f", and its key is considered compromised as of {format_utc_timestamp(since)}" if since else ""
+    )
+    return f"{subject_text} was withdrawn on {at} by {record.header.kind} {record_id}{compromise_text}"

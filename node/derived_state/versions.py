@@ -37,15 +37,17 @@ def list_intent_execution_records(
     core: CoalitionCore, intent: bytes
 ) -> list[VerifiedRecord[Start | MaterializationRecord]]:
     """This organization's starts and actuations under all permits of an intent, the oldest first."""
-    permits = filter_by_body_type(Permit, core.holdings.list_by_subject(intent))
-    under = (record for permit in permits for record in core.holdings.list_permit_records(permit.id))
-    own = (
+    permits = filter_by_body_type(Permit, core.record_set.list_by_subject(intent))
+    permit_records = (
+        record for permit in permits for record in core.record_set.list_permit_records(permit.id)
+    )
+    own_records = (
         r
-        for r in under
+        for r in permit_records
         if (has_body_type(r, Start) or has_body_type(r, MaterializationRecord))
         and r.member == core.identity.member
     )
-    return sorted(own, key=lambda record: (record.header.at, record.body.attempt))
+    return sorted(own_records, key=lambda record: (record.header.at, record.body.attempt))
 
 
 def was_in_audit_mode(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> bool:
@@ -58,15 +60,15 @@ def was_in_audit_mode(core: CoalitionCore, version: VerifiedRecord[Materializati
         return False
     records = dict(list_records_across_coalitions(core, version))
     for coalition in core.coalitions:
-        signed = list(iter_control_records(coalition.store, "audit_mode"))
-        place = coalition.store.get_row_number(records[coalition].id) if coalition in records else 0
-        modes = parse_audit_mode_records(body.parameters for _, _, body in signed)
+        controls = list(iter_control_records(coalition.store, "audit_mode"))
+        position = coalition.store.get_row_number(records[coalition].id) if coalition in records else 0
+        modes = parse_audit_mode_records(body.parameters for _, _, body in controls)
         was_covered = False
-        for (stored, at, _), mode in zip(signed, modes, strict=True):
+        for (control_position, at, _), mode in zip(controls, modes, strict=True):
             covers = mode is not None and AuditModePatterns(mode.patterns).covers(asset)
             # The order in a store is exact. For a coalition that lacks the version, only the time is left.
-            is_later = stored > place if place else at > version.header.at
-            was_covered = (was_covered or covers) if is_later else (bool(place) and covers)
+            is_later = control_position > position if position else at > version.header.at
+            was_covered = (was_covered or covers) if is_later else (bool(position) and covers)
         if was_covered:
             return True
     return core.read_audit_mode().covers(asset)
@@ -74,15 +76,20 @@ def was_in_audit_mode(core: CoalitionCore, version: VerifiedRecord[Materializati
 
 def get_producing_run(core: CoalitionCore, version: MaterializationRecord) -> RunReference:
     """The run that began the work on a version, or empty names. It may continue the run of the intent."""
-    started = core.holdings.get(version.start, Start)
+    started = core.record_set.get(version.start, Start)
     return started.body.run if started is not None else RunReference(orchestrator="", run="")
 
 
 def list_writer_verifications(core: CoalitionCore, staged: AnyRecord) -> list[VerifiedRecord[Verification]]:
     """The verifications in which the writer of a staged result says why it was not promoted."""
-    about = (*core.holdings.list_by_subject(staged.id), *core.holdings.list_adverse_records({staged.id}))
+    related_records = (
+        *core.record_set.list_by_subject(staged.id),
+        *core.record_set.list_adverse_records({staged.id}),
+    )
     return [
-        verdict for verdict in filter_by_body_type(Verification, about) if verdict.member == staged.member
+        verification
+        for verification in filter_by_body_type(Verification, related_records)
+        if verification.member == staged.member
     ]
 
 
@@ -102,22 +109,22 @@ def iter_permit_problems(
     def check_permit_cached(
         permit: VerifiedRecord[Permit],
         intent: VerifiedRecord[Intent],
-        held: Mapping[bytes, AnyRecord],
+        records_by_id: Mapping[bytes, AnyRecord],
         epoch: EpochState,
     ) -> Finding | None:
         if permit.id + intent.id not in checked:
-            checked[permit.id + intent.id] = find_permit_problem(permit, intent, held, epoch)
+            checked[permit.id + intent.id] = find_permit_problem(permit, intent, records_by_id, epoch)
         return checked[permit.id + intent.id]
 
     for core, version in versions:
-        permit = core.holdings.get(version.body.permit, Permit)
-        intent = core.holdings.get(version.body.intent, Intent)
+        permit = core.record_set.get(version.body.permit, Permit)
+        intent = core.record_set.get(version.body.intent, Intent)
         if version.header.outcome != "promoted" or permit is None or intent is None:
             yield (core, version), refuse("lineage_missing", asset=version.body.asset)
             continue
-        held, _ = collect_lineage((version.id,), core.holdings.get)
+        records_by_id, _ = collect_lineage((version.id,), core.record_set.get)
         problem = find_materialization_problem(
-            version, permit, intent, held, core.holdings.epochs, check_permit_cached
+            version, permit, intent, records_by_id, core.record_set.epochs, check_permit_cached
         )
         if problem is not None:
             yield (core, version), problem
@@ -127,20 +134,20 @@ def list_adverse_findings(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> list[Finding]:
     """The adverse records that count against a version now. Raises: Refused: `governance_missing`."""
-    adverse = compute_version_adverse_effects(core.holdings, version, core.clock.now())
+    adverse = compute_version_adverse_effects(core.record_set, version, core.clock.now())
     if adverse is None:
         raise RequestRefusedError(
             "governance_missing", "This node has not received the current taxonomy or policies yet.", 503
         )
-    findings = [finding for findings in adverse.against.values() for finding in findings]
-    if version.id in adverse.struck:
-        reason = adverse.struck[version.id]
+    findings = [finding for findings in adverse.findings_by_id.values() for finding in findings]
+    if version.id in adverse.voided:
+        reason = adverse.voided[version.id]
         return [refuse("input_struck", reason=reason, **build_version_parameters(version)), *findings]
     return findings
 
 
 def get_version_record(core: CoalitionCore, target: bytes) -> VerifiedRecord[MaterializationRecord]:
-    version = core.holdings.get(target, MaterializationRecord)
+    version = core.record_set.get(target, MaterializationRecord)
     if version is None:
         raise RequestRefusedError(
             "not_found", f"This node has no version with the ID {target.hex()[:16]}.", 404
@@ -150,12 +157,12 @@ def get_version_record(core: CoalitionCore, target: bytes) -> VerifiedRecord[Mat
 
 def is_report_authorized(core: CoalitionCore, report: AnyRecord, version: AnyRecord) -> bool:
     """Whether voters listen to the author of a report about this version."""
-    governance = core.holdings.get_governance()
+    governance = core.record_set.get_governance()
     if governance is None:
         return False
-    _, links = find_adverse_records({version.id}, core.holdings)
-    speakers = ReportingRights(governance.epoch, governance.taxonomy, governance.observers, links)
-    return may_report(report, version, speakers)
+    _, links = find_adverse_records({version.id}, core.record_set)
+    reporting_rights = ReportingRights(governance.epoch, governance.taxonomy, governance.observers, links)
+    return may_report(report, version, reporting_rights)
 
 
 def collect_revoked_ids(records: Iterable[AnyRecord]) -> set[bytes]:

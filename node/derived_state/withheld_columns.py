@@ -30,11 +30,11 @@ def select_recordable_withheld_columns(
 def _iter_known_column_names(
     core: CoalitionCore, permitted: PermittedPartition, inputs: Iterable[bytes]
 ) -> Iterator[Sequence[str]]:
-    group, governance = permitted.group, core.holdings.get_governance()
+    group, governance = permitted.group, core.record_set.get_governance()
     yield group.columns
     yield [note.name for note in group.column_notes]
     if governance is not None:
         yield from (export.withheld for export in governance.list_exports(group.asset))
     yield from {
-        version.body.content.columns for version in core.holdings.get_all(inputs, MaterializationRecord)
+        version.body.content.columns for version in core.record_set.get_all(inputs, MaterializationRecord)
     }

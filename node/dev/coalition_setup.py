@@ -23,7 +23,7 @@ from comity.node.coalition.governance_files import read_policies, read_taxonomy
 from comity.node.dev.folder import (
     AUTHORITY_CLASS,
     COALITION,
-    OUTSIDE,
+    OUTSIDE_DOMAIN,
     OWNER_RULES,
     POLICY,
     PURPOSE,
@@ -37,7 +37,7 @@ from comity.node.maintenance.new_node_directory import NodeDirectoryOptions
 from comity.node.node_dir.address import find_bind_problem
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.private_files import PUBLIC, write_file
+from comity.node.node_dir.private_files import WORLD_READABLE, write_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
 
@@ -45,7 +45,7 @@ LOOPBACK: Final = "127.0.0.1"
 PORTS: Final = range(20_000, 32_000)
 """The ports of the nodes. The system assigns higher ones to other programs, even while a node starts."""
 FIRST_ASSET: Final = "hello"
-FIRST_WAIT_S: Final = 30.0
+FIRST_DECISION_TIMEOUT_S: Final = 30.0
 """Time for the first decision. The nodes are connected and vote by then."""
 
 
@@ -63,8 +63,8 @@ def create_dev_coalition(folder: DevFolder) -> CoalitionFile:
         "owner.cedar": OWNER_RULES,
     }
     for name, text in site.items():
-        write_file(folder.site / name, text.encode(), mode=PUBLIC)
-    wanted = CoalitionOptions(
+        write_file(folder.site / name, text.encode(), mode=WORLD_READABLE)
+    coalition_spec = CoalitionOptions(
         name=COALITION,
         taxonomy=read_taxonomy(folder.site / "taxonomy.toml"),
         policies=read_policies([folder.site / "policy.toml"]),
@@ -76,11 +76,11 @@ def create_dev_coalition(folder: DevFolder) -> CoalitionFile:
     for member, port in zip(folder.members, find_free_ports(len(folder.members)), strict=True):
         listen, namespaces = (
             f"/ip4/{LOOPBACK}/tcp/{port}",
-            (OUTSIDE,) if member == folder.first_member else (),
+            (OUTSIDE_DOMAIN,) if member == folder.first_member else (),
         )
         settings = NodeDirectoryOptions(member.member, "n1", listen, namespaces=namespaces, purpose=PURPOSE)
         homes.append((member.home, settings))
-    file, _ = create_coalition(wanted, homes)
+    file, _ = create_coalition(coalition_spec, homes)
     write_coalition_file(folder.coalition, file)
     return file
 
@@ -129,7 +129,7 @@ def materialize_first_asset(folder: DevFolder) -> StepResponse:
     """
     client = NodeClient.from_directory(folder.first_member.home.path, "bridge")
     content = b"Created with the approval of three organizations.\n"
-    form = StepRequest(
+    request = StepRequest(
         orchestrator="comity",
         run="dev",
         step=FIRST_ASSET,
@@ -137,17 +137,17 @@ def materialize_first_asset(folder: DevFolder) -> StepResponse:
         code=sha256(content).hex(),
         outputs=[OutputSpec(FIRST_ASSET, media_type="text/plain")],
         purpose=PURPOSE,
-        wait_s=FIRST_WAIT_S,
+        wait_s=FIRST_DECISION_TIMEOUT_S,
     )
-    answer = client.submit_step(form)
-    if answer.outcome != "execute":
-        return answer
-    (output,) = answer.outputs
-    started = client.start_output(StartRequest(answer.intent, output.asset))
+    response = client.submit_step(request)
+    if response.outcome != "execute":
+        return response
+    (output,) = response.outputs
+    started = client.start_output(StartRequest(response.intent, output.asset))
     write_file(folder.assets / f"{FIRST_ASSET}.txt", content)
     client.record_materialization(
         MaterializationRequest(
-            intent=answer.intent,
+            intent=response.intent,
             start=started.start,
             asset=output.asset,
             digest=sha256(content).hex(),
@@ -155,4 +155,4 @@ def materialize_first_asset(folder: DevFolder) -> StepResponse:
             media_type="text/plain",
         )
     )
-    return answer
+    return response

@@ -28,11 +28,11 @@ REALM: Final = "preview/dev"
 COALITION: Final = "dev"
 PURPOSE: Final = "dev"
 AUTHORITY_CLASS: Final = "data-steward"
-REFUSED: Final = "realm_not_preview_dev"
+WRONG_ENVIRONMENT_REASON: Final = "realm_not_preview_dev"
 """The reason with which the policy refuses another realm."""
-NAMES: Final = ("first", "second", "third")
+MEMBER_NAMES: Final = ("first", "second", "third")
 """With three members, a decision needs the votes of several others."""
-OUTSIDE: Final = "outside.dev.test"
+OUTSIDE_DOMAIN: Final = "outside.dev.test"
 """The domain of the assets that a project only reads. It belongs to the first member, and no policy covers it."""
 
 TAXONOMY: Final = f"""\
@@ -47,7 +47,7 @@ name = "data-protection-officer"
 weight = 800000
 """
 _ASSETS: Final = "\n".join(
-    f'[[assets]]\npattern = "{name}.dev.test/**"\ndata_class = "data"\n' for name in NAMES
+    f'[[assets]]\npattern = "{name}.dev.test/**"\ndata_class = "data"\n' for name in MEMBER_NAMES
 )
 POLICY: Final = f"""\
 # The governed assets and their classes. The rules are in policy.cedar.
@@ -55,11 +55,11 @@ name = "{COALITION}"
 rules = "policy.cedar"
 
 # These entries cover every asset that a member creates. The first matching entry applies, so add more specific
-# entries above them. Assets that a project only reads are placed under {OUTSIDE}. No entry covers those
+# entries above them. Assets that a project only reads are placed under {OUTSIDE_DOMAIN}. No entry covers those
 # assets, because no member created them.
 {_ASSETS}"""
 _PREVIEW_ONLY: Final = f"""\
-@id("preview-only") @mode("refuse") @reason("{REFUSED}")
+@id("preview-only") @mode("refuse") @reason("{WRONG_ENVIRONMENT_REASON}")
 forbid (principal, action == Action::"materialize", resource is Asset)
 unless {{ resource.realm == "{REALM}" }};
 """
@@ -124,12 +124,12 @@ class DevFolder:
     dagster_home = SubPath("dagster")
     location = SubPath("location/comity_dev_location.py")
     """The generated code location that governs a project. No module of a project has this name."""
-    mark = SubPath("dev.json")
+    marker_file = SubPath("dev.json")
     """Written last. `comity dev --keep` can continue with a folder that has this file."""
 
     @property
     def members(self) -> tuple[DevMember, ...]:
-        return tuple(DevMember(name, NodeDirectory(self.path / name)) for name in NAMES)
+        return tuple(DevMember(name, NodeDirectory(self.path / name)) for name in MEMBER_NAMES)
 
     @property
     def first_member(self) -> DevMember:
@@ -172,8 +172,8 @@ def prepare_dev_folder(keep: Path | None) -> DevFolder:
     if folder.path.exists() and not folder.path.is_dir():
         raise ConfigError(f"{keep} is not a directory.")
     with translate_os_errors(keep, "read"):
-        filled = folder.path.exists() and any(folder.path.iterdir())
-    if filled and not folder.mark.exists():
+        has_files = folder.path.exists() and any(folder.path.iterdir())
+    if has_files and not folder.marker_file.exists():
         raise ConfigError(
             f"{keep} is not empty and was not created by `comity dev --keep`. Nothing was changed."
         )

@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Final
 
-AGAIN_S: Final = 1
-_MEANT: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-_put_off: Final[list[bool]] = []
+REPEAT_INTERVAL_S: Final = 1
+_STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_deferrals: Final[list[bool]] = []
 """One entry for each `uninterrupted` that the main thread is in."""
 
 
@@ -24,7 +24,7 @@ def install_interrupt_handlers() -> None:
     SIGTERM and a closed terminal mean the same as Ctrl-C. A process that `nohup` started ignores a closed terminal.
     """
     signal.signal(signal.SIGALRM, _handle_interrupt)
-    for number in _MEANT:
+    for number in _STOP_SIGNALS:
         if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, _handle_interrupt)
 
@@ -32,24 +32,24 @@ def install_interrupt_handlers() -> None:
 def ignore_interrupts() -> None:
     """Ignore these signals while the command cleans up."""
     signal.alarm(0)
-    for number in (*_MEANT, signal.SIGALRM):
+    for number in (*_STOP_SIGNALS, signal.SIGALRM):
         signal.signal(number, signal.SIG_IGN)
 
 
 @contextmanager
 def defer_interrupts() -> Generator[None, None, None]:
     """Put off an interrupt, so that a process that is being started is known before everything has to end."""
-    here = threading.current_thread() is threading.main_thread()
-    if here:
-        _put_off.append(True)
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if is_main_thread:
+        _deferrals.append(True)
     try:
         yield
     finally:
-        if here:
-            _put_off.pop()
+        if is_main_thread:
+            _deferrals.pop()
 
 
 def _handle_interrupt(_number: int, _frame: FrameType | None) -> None:
-    signal.alarm(AGAIN_S)
-    if not _put_off:
+    signal.alarm(REPEAT_INTERVAL_S)
+    if not _deferrals:
         raise KeyboardInterrupt

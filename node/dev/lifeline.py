@@ -20,18 +20,18 @@ from collections.abc import Sequence
 from types import FrameType
 from typing import Final
 
-END_S: Final = 10.0
+GRACE_PERIOD_S: Final = 10.0
 """How long a process may take to end by itself. After that it is killed."""
 _READ_BYTES: Final = 4_096
 
 
-def build_lifeline_command(*words: str) -> tuple[str, ...]:
+def build_lifeline_command(*argv: str) -> tuple[str, ...]:
     """The command that runs a program, and ends it when the standard input is closed."""
-    return (sys.executable, "-P", "-m", "comity.node.dev.lifeline", *words)
+    return (sys.executable, "-P", "-m", "comity.node.dev.lifeline", *argv)
 
 
 def exit_when_stdin_closes() -> None:
-    """End this process when its standard input is closed: with SIGTERM, and after `END_S` at once."""
+    """End this process when its standard input is closed: with SIGTERM, and after `GRACE_PERIOD_S` at once."""
     threading.Thread(target=_terminate_self_on_eof, name="lifeline", daemon=True).start()
 
 
@@ -45,21 +45,21 @@ def _wait_for_stdin_eof() -> None:
 def _terminate_self_on_eof() -> None:
     _wait_for_stdin_eof()
     os.kill(os.getpid(), signal.SIGTERM)
-    threading.Event().wait(END_S)
+    threading.Event().wait(GRACE_PERIOD_S)
     os._exit(1)
 
 
-def signal_process_group(head: int, number: signal.Signals) -> None:
+def signal_process_group(leader_pid: int, number: signal.Signals) -> None:
     """Send a signal to the process group that `head` leads, even if that process has ended."""
     # EPERM: on macOS, if all processes of the group have ended.
     with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.killpg(head, number)
+        os.killpg(leader_pid, number)
 
 
 def _stop_process_group(process: subprocess.Popen[bytes]) -> None:
     signal_process_group(process.pid, signal.SIGINT)
     try:
-        process.wait(END_S)
+        process.wait(GRACE_PERIOD_S)
     except subprocess.TimeoutExpired:
         signal_process_group(process.pid, signal.SIGKILL)
 

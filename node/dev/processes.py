@@ -23,12 +23,12 @@ from typing import IO, Any, Final
 from comity.node.client import NodeClient, NodeUnreachableError
 from comity.node.dev.folder import DevFolder
 from comity.node.dev.interrupts import defer_interrupts
-from comity.node.dev.lifeline import END_S, signal_process_group
+from comity.node.dev.lifeline import GRACE_PERIOD_S, signal_process_group
 from comity.protocol.errors import ComityError
 
-READY_S: Final = 90.0
+STARTUP_TIMEOUT_S: Final = 90.0
 """Importing libp2p and opening the store, on a slow machine."""
-MEET_S: Final = 60.0
+CONNECT_TIMEOUT_S: Final = 60.0
 """Until all nodes are connected and vote. They dial again, and begin to vote, some seconds after their start."""
 POLL_S: Final = 0.05
 """Time between two looks at a condition that nothing announces."""
@@ -51,7 +51,7 @@ class ChildProcess:
     name: str
     process: subprocess.Popen[bytes]
     log: Path
-    _read: bytes = b""
+    _buffer: bytes = b""
 
     @property
     def pid(self) -> int:
@@ -73,17 +73,17 @@ class ChildProcess:
             ProcessEndedError: the process has ended, or writes no line in time.
         """
         deadline = time.monotonic() + within_s
-        while b"\n" not in self._read:
-            left = deadline - time.monotonic()
-            if left <= 0 or not select.select([self.output], [], [], left)[0]:
+        while b"\n" not in self._buffer:
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0 or not select.select([self.output], [], [], remaining_s)[0]:
                 raise ChildProcessFailedError(
                     f"{self.name} produced no output within {within_s:g} seconds.{self.format_log_tail()}"
                 )
             data = os.read(self.output.fileno(), LINE_BYTES_MAX)
-            self._read += data
-            if not data or len(self._read) > LINE_BYTES_MAX:
+            self._buffer += data
+            if not data or len(self._buffer) > LINE_BYTES_MAX:
                 raise ChildProcessFailedError(f"{self.name} exited unexpectedly.{self.format_log_tail()}")
-        line, _, self._read = self._read.partition(b"\n")
+        line, _, self._buffer = self._buffer.partition(b"\n")
         return line
 
     def write_line(self, line: str) -> None:
@@ -126,23 +126,23 @@ class DevProcesses:
     others: list[ChildProcess] = field(default_factory=list[ChildProcess])
 
     def start_nodes(self) -> None:
-        """Start the three nodes and wait for them. Raise `ProcessEndedError` if one does not answer."""
+        """Start the three nodes and wait for them. Raise `ChildProcessFailedError` if one does not answer."""
         for member in self.folder.members:
             home = str(member.home.path)
-            words = (*get_comity_command(), "node", "start", "--home", home, "--json", "--until-eof")
+            argv = (*get_comity_command(), "node", "start", "--home", home, "--json", "--until-eof")
             # A node that nobody knows of would write into the folder after it was cleared.
             with defer_interrupts():
                 self.nodes[member.member] = start_process(
-                    f"The node for {member.member}", words, member.log, build_child_env(), speaks=True
+                    f"The node for {member.member}", argv, member.log, build_child_env(), speaks=True
                 )
         for child in self.nodes.values():
             wait_until_node_ready(child)
 
     def start_child(
-        self, name: str, words: Sequence[str], log: Path, env: Mapping[str, str], **more: Any
+        self, name: str, argv: Sequence[str], log: Path, env: Mapping[str, str], **popen_options: Any
     ) -> ChildProcess:
         """Start another process, whose output goes to its log. It has to end when its standard input is closed."""
-        child = start_process(name, words, log, env, **more)
+        child = start_process(name, argv, log, env, **popen_options)
         self.others.append(child)
         return child
 
@@ -154,7 +154,7 @@ class DevProcesses:
         """
         for member in self.folder.members:
             client = NodeClient.from_directory(member.home.path, "reader")
-            deadline = time.monotonic() + MEET_S
+            deadline = time.monotonic() + CONNECT_TIMEOUT_S
             while not _is_voting(client):
                 for child in self.nodes.values():
                     if child.process.poll() is not None:
@@ -163,7 +163,7 @@ class DevProcesses:
                         )
                 if time.monotonic() > deadline:
                     raise ChildProcessFailedError(
-                        f"Timed out after {MEET_S:g} seconds waiting for the node for {member.member} to"
+                        f"Timed out after {CONNECT_TIMEOUT_S:g} seconds waiting for the node for {member.member} to"
                         " start voting."
                     )
                 time.sleep(POLL_S)
@@ -178,18 +178,24 @@ def stop_processes(children: Collection[ChildProcess]) -> None:
     """End processes at the same time, with SIGTERM. Those that do not end in time are killed."""
     for child in children:
         signal_process_group(child.pid, signal.SIGTERM)
-    deadline = time.monotonic() + 2 * END_S
+    deadline = time.monotonic() + 2 * GRACE_PERIOD_S
     for child in children:
         child.wait_or_kill(deadline)
 
 
 def start_process(
-    name: str, words: Sequence[str], log: Path, env: Mapping[str, str], *, speaks: bool = False, **more: Any
+    name: str,
+    argv: Sequence[str],
+    log: Path,
+    env: Mapping[str, str],
+    *,
+    speaks: bool = False,
+    **popen_options: Any,
 ) -> ChildProcess:
     """Start a process whose errors go to a log.
 
     Args:
-        speaks: its output is read with `Child.line`, and does not go to the log.
+        speaks: its output is read with `ChildProcess.read_line`, and does not go to the log.
         more: arguments for `subprocess.Popen`, such as `cwd` and `user`.
 
     Raises:
@@ -198,7 +204,7 @@ def start_process(
     try:
         with log.open("ab") as errors:
             process = subprocess.Popen(  # noqa: S603  the words are ours
-                list(words),
+                list(argv),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE if speaks else errors,
                 stderr=errors,
@@ -210,7 +216,7 @@ def start_process(
                 encoding=None,
                 errors=None,
                 universal_newlines=None,
-                **more,
+                **popen_options,
             )
     except OSError as exc:
         raise ChildProcessFailedError(f"{name} could not be started: {exc.strerror}") from exc
@@ -222,10 +228,10 @@ def get_comity_command() -> tuple[str, ...]:
     return (sys.executable, "-P", "-m", "comity.node.cli")
 
 
-def build_child_env(**more: str) -> dict[str, str]:
+def build_child_env(**overrides: str) -> dict[str, str]:
     """The environment for a process, without variables that name other homes or tickets."""
-    kept = {name: value for name, value in os.environ.items() if not name.startswith("COMITY_")}
-    return kept | more
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("COMITY_")}
+    return inherited | overrides
 
 
 def wait_until_node_ready(node: ChildProcess) -> dict[str, Any]:
@@ -235,7 +241,7 @@ def wait_until_node_ready(node: ChildProcess) -> dict[str, Any]:
         ProcessEndedError: the node does not start, or not in time.
     """
     try:
-        report: dict[str, Any] = json.loads(node.read_line(READY_S))
+        report: dict[str, Any] = json.loads(node.read_line(STARTUP_TIMEOUT_S))
     except ValueError as exc:
         raise ChildProcessFailedError(
             f"{node.name} printed unexpected output instead of its startup report."

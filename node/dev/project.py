@@ -90,9 +90,9 @@ def _find_project_in_folder(folder: Path) -> Project:
     for name in (DEFINITIONS, "__init__.py"):
         if (folder / name).is_file():
             return Project(str(folder / name), "")
-    for key, ending in _MODULE_KEYS.items():
+    for key, suffix in _MODULE_KEYS.items():
         if module := _read_project_setting(folder, key, str):
-            return Project("", module + ending, (str(folder / "src"), str(folder)))
+            return Project("", module + suffix, (str(folder / "src"), str(folder)))
     if (file := find_sole_definitions_file(folder)) is not None:
         return Project(str(file), "")
     raise NoProjectError(
@@ -151,10 +151,12 @@ def _iter_workspace_projects(path: Path) -> Iterator[Project]:
     except (OSError, msgspec.MsgspecError) as exc:
         raise ConfigError(f"{path} is not a valid Dagster workspace file: {exc}") from exc
     for kind, location in (pair for entry in entries for pair in entry.items()):
-        named = _WorkspaceLocation(location, location, location) if isinstance(location, str) else location
-        directory = str(path.parent / named.working_directory)
-        file = str(path.parent / named.relative_path) if kind == "python_file" else ""
-        yield Project(file, "" if file else named.module_name or named.package_name, (directory,), directory)
+        options = _WorkspaceLocation(location, location, location) if isinstance(location, str) else location
+        directory = str(path.parent / options.working_directory)
+        file = str(path.parent / options.relative_path) if kind == "python_file" else ""
+        yield Project(
+            file, "" if file else options.module_name or options.package_name, (directory,), directory
+        )
 
 
 def require_dagster_packages(*, webserver: bool) -> None:

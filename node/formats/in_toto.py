@@ -14,7 +14,7 @@ from comity.attestation.authority.signing import Signer
 from comity.node.client.json_values import to_json_value
 from comity.node.formats.dsse import build_envelope
 from comity.node.formats.lineage_data import (
-    URN,
+    URN_PREFIX,
     ExportedVersion,
     Json,
     RecordReader,
@@ -23,7 +23,7 @@ from comity.node.formats.lineage_data import (
     get_file_sha256,
     list_lineage_versions,
 )
-from comity.node.messages.pooled import PADDED
+from comity.node.messages.pooled import PADDED_CONTENT_DESCRIPTIONS
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.exchange.bundle import Bundle
@@ -43,11 +43,15 @@ def build_signed_statements(
     """
     records = RecordReader.from_bundle(bundle)
     signed: list[Json] = []
-    left_out: list[dict[str, str]] = []
+    skipped: list[dict[str, str]] = []
     for version in list_lineage_versions(bundle, records):
-        if why := _explain_skipped_version(version, member):
-            left_out.append(
-                {"name": format_version_name(version.made), "actuation": version.id.hex(), "why": why}
+        if reason := _explain_skipped_version(version, member):
+            skipped.append(
+                {
+                    "name": format_version_name(version.materialization),
+                    "actuation": version.id.hex(),
+                    "why": reason,
+                }
             )
             continue
         payload = msgspec.json.encode(_build_provenance_statement(records, version))
@@ -55,11 +59,11 @@ def build_signed_statements(
         signed.append(
             build_envelope(PAYLOAD_TYPE, payload, [Signature(signer.key_id, signer.public_key.suite, value)])
         )
-    return signed, left_out
+    return signed, skipped
 
 
 def _explain_skipped_version(version: ExportedVersion, member: str) -> str:
-    content = version.made.content
+    content = version.materialization.content
     if version.header.member != member:
         return f"it was materialized by {version.header.member}, and only that member can sign its provenance"
     if version.header.outcome != "promoted":
@@ -68,7 +72,7 @@ def _explain_skipped_version(version: ExportedVersion, member: str) -> str:
         return "it was adopted, so its origin is unknown"
     if content.bound_by == "nothing":
         return "its record has no content hash"
-    if content.media_type in PADDED:
+    if content.media_type in PADDED_CONTENT_DESCRIPTIONS:
         return (
             "it contains aggregates from a pooled query; use `comity pool --proof` to export a proof for them"
         )
@@ -79,13 +83,13 @@ def _explain_skipped_version(version: ExportedVersion, member: str) -> str:
 
 def _build_resource_descriptor(record: bytes, version: MaterializationRecord) -> Json:
     """The resource descriptor of a version. It has a digest only if that is the SHA-256 of a file."""
-    named = {"name": format_version_name(version), "uri": f"{URN}record:{record.hex()}"}
+    descriptor = {"name": format_version_name(version), "uri": f"{URN_PREFIX}record:{record.hex()}"}
     digest = get_file_sha256(version.content)
-    return {**named, "digest": {"sha256": digest}} if digest else named
+    return {**descriptor, "digest": {"sha256": digest}} if digest else descriptor
 
 
 def _build_provenance_statement(records: RecordReader, version: ExportedVersion) -> Json:
-    body, intent = version.made, version.permitted.intent
+    body, intent = version.materialization, version.permitted.intent
     node = records.get_body(version.header.authority or b"", NodeCertificate).node
     return {
         "_type": "https://in-toto.io/Statement/v1",
@@ -93,7 +97,7 @@ def _build_provenance_statement(records: RecordReader, version: ExportedVersion)
         "predicateType": "https://slsa.dev/provenance/v1",
         "predicate": {
             "buildDefinition": {
-                "buildType": f"{URN}step:v1",
+                "buildType": f"{URN_PREFIX}step:v1",
                 "externalParameters": {
                     "asset": body.asset,
                     "partition": body.partition,
@@ -109,7 +113,7 @@ def _build_provenance_statement(records: RecordReader, version: ExportedVersion)
                         for source in body.inputs
                     ),
                     *(
-                        {"uri": f"{URN}crossing:{crossing.origin.hex()}"}
+                        {"uri": f"{URN_PREFIX}crossing:{crossing.origin.hex()}"}
                         for crossing in version.permitted.group.crossings
                     ),
                 ],

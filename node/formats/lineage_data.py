@@ -32,7 +32,7 @@ from comity.protocol.serialization.name_escaping import add_indefinite_article
 
 Json: TypeAlias = Any
 
-URN: Final = "urn:comity:"
+URN_PREFIX: Final = "urn:comity:"
 """The prefix of Comity's own names. They name no host, so no reader fetches anything from a stranger."""
 RECORDS_CACHED_MAX: Final = 256
 """Records that stay decoded. Thousands of versions may share an intent, a permit and its votes."""
@@ -62,11 +62,11 @@ class RecordReader:
             raise _build_missing_record_error(record)
         return signed.header
 
-    def get_body(self, record: bytes, form: type[B]) -> B:
-        held = self.find(record)
-        if held is None or not isinstance(held.body, form):
+    def get_body(self, record: bytes, body_type: type[B]) -> B:
+        decoded_record = self.find(record)
+        if decoded_record is None or not isinstance(decoded_record.body, body_type):
             raise _build_missing_record_error(record)
-        return held.body
+        return decoded_record.body
 
     def get_decision(self, record: bytes) -> Permit | Refusal:
         is_permit = self.get_header(record).kind == "permit"
@@ -77,11 +77,11 @@ def _build_missing_record_error(record: bytes) -> DecodeError:
     return DecodeError(f"record {record.hex()[:16]} is not available on this node")
 
 
-def convert_cause_to_json(cause: Cause, sentences: Mapping[str, str]) -> Json:
+def convert_cause_to_json(cause: Cause, rule_messages: Mapping[str, str]) -> Json:
     return {
         "code": cause.code,
         "rule": cause.rule,
-        "message": convert_cause_to_reason(cause, sentences).describe(),
+        "message": convert_cause_to_reason(cause, rule_messages).describe(),
     }
 
 
@@ -89,8 +89,8 @@ def build_governance_facet(
     records: RecordReader,
     decision: bytes,
     output: PermittedPartition | int,
-    sentences: Mapping[str, str],
-    made: MaterializationRecord | None = None,
+    rule_messages: Mapping[str, str],
+    materialization: MaterializationRecord | None = None,
 ) -> Json:
     """The decision on one output, as docs/governance-facet.schema.json describes it.
 
@@ -99,42 +99,44 @@ def build_governance_facet(
         output: an output that is permitted, or the index of a class that is not.
         sentences: what the rules say to people, by their ids.
     """
-    header, decided = records.get_header(decision), records.get_decision(decision)
-    intent = records.get_body(decided.intent, Intent)
+    header, decision_body = records.get_header(decision), records.get_decision(decision)
+    intent = records.get_body(decision_body.intent, Intent)
     claim, index = (None, output) if isinstance(output, int) else (output.claim, output.claim.index)
-    votes = get_outcomes_by_member(index, map(records.find, decided.votes))
-    if len(votes) < len(decided.votes):
+    votes = get_outcomes_by_member(index, map(records.find, decision_body.votes))
+    if len(votes) < len(decision_body.votes):
         raise DecodeError(f"a vote for decision {decision.hex()[:16]} is not available on this node")
-    beyond = [] if isinstance(output, int) else output.list_withheld_columns(records.find)
-    withheld, how = (
-        summarize_enforcement(made, beyond) if made is not None else (beyond, EnforcementDetails())
+    withheld_by_permit = [] if isinstance(output, int) else output.list_withheld_columns(records.find)
+    withheld, enforcement = (
+        summarize_enforcement(materialization, withheld_by_permit)
+        if materialization is not None
+        else (withheld_by_permit, EnforcementDetails())
     )
-    more = {
-        "enforcement": how.get("enforcement"),
-        "seen": how.get("seen"),
-        "columnsNotAllowed": how.get("columns_not_allowed")
-        or ([] if how.get("enforcement") == "checked" else None),
+    optional_fields = {
+        "enforcement": enforcement.get("enforcement"),
+        "seen": enforcement.get("seen"),
+        "columnsNotAllowed": enforcement.get("columns_not_allowed")
+        or ([] if enforcement.get("enforcement") == "checked" else None),
     }
     return {
         "asset": intent.classes[index].asset,
         "outcome": str(claim.mode if claim else get_unpermitted_outcome_kind(votes.values())),
         "causes": [
-            convert_cause_to_json(cause, sentences) for cause in collect_outcome_causes(votes.values())
+            convert_cause_to_json(cause, rule_messages) for cause in collect_outcome_causes(votes.values())
         ],
         "purpose": intent.purpose,
         "requester": intent.requester,
-        "realm": records.get_header(decided.intent).realm,
+        "realm": records.get_header(decision_body.intent).realm,
         "votes": {member: str(outcome.mode) for member, outcome in votes.items()},
         "coalition": (header.coalition or b"").hex(),
-        "epoch": records.get_header(decided.epoch).number,
-        "intent": decided.intent.hex(),
+        "epoch": records.get_header(decision_body.epoch).number,
+        "intent": decision_body.intent.hex(),
         header.kind: decision.hex(),
         "origin": to_json_value(intent.run),
         "owners": list(claim.state.owners) if claim else [],
         "dataClasses": list(claim.state.data_classes) if claim else [],
         "obligations": to_json_value(claim.obligations) if claim else [],
         "columnsWithheld": withheld,
-        **{name: value for name, value in more.items() if value},
+        **{name: value for name, value in optional_fields.items() if value},
     }
 
 
@@ -153,7 +155,7 @@ class ExportedVersion:
 
     id: bytes
     header: Header
-    made: MaterializationRecord
+    materialization: MaterializationRecord
     permitted: PermittedPartition
 
     @property
@@ -180,13 +182,15 @@ def list_lineage_versions(bundle: Bundle, records: RecordReader) -> list[Exporte
             " an asset instead."
         )
     versions: list[ExportedVersion] = []
-    waiting, seen = list(bundle.targets), set(bundle.targets)
-    for version_id in waiting:
-        actuation = records.get_body(version_id, MaterializationRecord)
-        permitted = find_permitted_partition(actuation, records.find)
+    queue, seen = list(bundle.targets), set(bundle.targets)
+    for version_id in queue:
+        materialization = records.get_body(version_id, MaterializationRecord)
+        permitted = find_permitted_partition(materialization, records.find)
         if permitted is None:
             raise DecodeError(f"this node has no permit that allows version {version_id.hex()[:16]}")
-        versions.append(ExportedVersion(version_id, records.get_header(version_id), actuation, permitted))
-        waiting.extend(i for i in actuation.inputs if i not in seen)
-        seen.update(actuation.inputs)
+        versions.append(
+            ExportedVersion(version_id, records.get_header(version_id), materialization, permitted)
+        )
+        queue.extend(i for i in materialization.inputs if i not in seen)
+        seen.update(materialization.inputs)
     return versions

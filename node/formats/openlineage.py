@@ -20,7 +20,7 @@ from comity.node.client.column_schemas import SUPERSEDED
 from comity.node.client.step_schemas import DatasetLocation
 from comity.node.core.intent_state import decode_intent_state
 from comity.node.formats.lineage_data import (
-    URN,
+    URN_PREFIX,
     Json,
     RecordReader,
     build_governance_facet,
@@ -43,14 +43,14 @@ from comity.protocol.serialization.identifiers import PRODUCTION, sha256
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
-PRODUCER: Final = f"{URN}producer:{__version__}"
+PRODUCER: Final = f"{URN_PREFIX}producer:{__version__}"
 FACET: Final = "comity_governance"
-FACET_SCHEMA: Final = f"{URN}openlineage:governance-facet:1"
+FACET_SCHEMA: Final = f"{URN_PREFIX}openlineage:governance-facet:1"
 """The `$id` of docs/governance-facet.schema.json."""
 _SPEC: Final = "https://openlineage.io/spec"
 NAMESPACE_CHARS_MAX: Final = 1_024
 """The longest namespace that Marquez reads."""
-_NOT_IN_A_NAMESPACE: Final = re.compile(r"[^A-Za-z0-9_:;=/.-]")
+_INVALID_NAMESPACE_CHAR: Final = re.compile(r"[^A-Za-z0-9_:;=/.-]")
 
 
 def _build_standard_facet(version: str, name: str, /, **fields: Json) -> Json:
@@ -70,7 +70,7 @@ class _LineageRun:
     decision: bytes
     group: PartitionGroup
     output: PermittedPartition | int
-    about: Mapping[str, Json]
+    facet_fields: Mapping[str, Json]
 
 
 @dataclass
@@ -88,9 +88,9 @@ class RunEventBuilder:
 
     store: Store
     job_namespace: str
-    place: Callable[[str, str, str], DatasetLocation | None]
-    realm_of: Callable[[VersionSlot], str]
-    sentences: Mapping[str, str]
+    find_location: Callable[[str, str, str], DatasetLocation | None]
+    find_environment: Callable[[VersionSlot], str]
+    rule_messages: Mapping[str, str]
     _results: dict[bytes, set[tuple[bytes, str]]] = field(default_factory=dict[bytes, set[tuple[bytes, str]]])
 
     @cached_property
@@ -133,61 +133,69 @@ class RunEventBuilder:
 
     def _build_runs_by_partition(self, start: bytes) -> dict[str, _LineageRun]:
         """The runs that a start begins, by partition."""
-        begun = self._records.get_body(start, Start)
-        intent = self._records.get_body(begun.intent, Intent)
-        items = (item for group in intent.classes if group.asset == begun.asset for item in group.items)
+        start_body = self._records.get_body(start, Start)
+        intent = self._records.get_body(start_body.intent, Intent)
+        items = (item for group in intent.classes if group.asset == start_body.asset for item in group.items)
         return {
             part.partition: self._build_run(start, part.partition)
             for part in items
-            if begun.covers(part.partition)
+            if start_body.covers(part.partition)
         }
 
     def _build_run(self, start: bytes, partition: str) -> _LineageRun:
-        begun = self._records.get_body(start, Start)
+        start_body = self._records.get_body(start, Start)
         intent, permit = (
-            self._records.get_body(begun.intent, Intent),
-            self._records.get_body(begun.permit, Permit),
+            self._records.get_body(start_body.intent, Intent),
+            self._records.get_body(start_body.permit, Permit),
         )
-        permitted = next(iter_permitted_partitions(intent, permit, begun.asset, partition), None)
+        permitted = next(iter_permitted_partitions(intent, permit, start_body.asset, partition), None)
         if permitted is None:
             raise DecodeError(
                 f"start record {start.hex()[:16]} is not covered by its permit: the step began work on an"
                 " output that the permit does not list"
             )
-        about = {"partition": partition, "attempt": begun.attempt, "run": begun.run.run}
-        return _LineageRun(f"{start.hex()}:{partition}", begun.permit, permitted.group, permitted, about)
+        facet_fields = {"partition": partition, "attempt": start_body.attempt, "run": start_body.run.run}
+        return _LineageRun(
+            f"{start.hex()}:{partition}", start_body.permit, permitted.group, permitted, facet_fields
+        )
 
     def _iter_refusal_events(self, decision: bytes) -> Iterator[Json]:
         """A run that begins and ends at once for each class that is refused. A permit may refuse some classes."""
-        decided = self._records.get_decision(decision)
-        intent = self._records.get_body(decided.intent, Intent)
+        decision_body = self._records.get_decision(decision)
+        intent = self._records.get_body(decision_body.intent, Intent)
         at = self._records.get_header(decision).at
-        claimed = {claim.index for claim in decided.claims} if isinstance(decided, Permit) else set[int]()
+        claimed = (
+            {claim.index for claim in decision_body.claims}
+            if isinstance(decision_body, Permit)
+            else set[int]()
+        )
         for index, group in enumerate(intent.classes):
             if (
                 index not in claimed
                 and build_governance_facet(self._records, decision, index, {})["outcome"] == "refuse"
             ):
                 run = _LineageRun(
-                    f"{decided.intent.hex()}:{index}", decision, group, index, {"run": intent.run.run}
+                    f"{decision_body.intent.hex()}:{index}", decision, group, index, {"run": intent.run.run}
                 )
                 yield self._build_event("START", at, run)
                 yield self._build_event("ABORT", at, run)
 
-    def _build_terminal_event(self, actuation: bytes) -> Json:
-        header = self._records.get_header(actuation)
-        version = self._records.get_body(actuation, MaterializationRecord)
+    def _build_terminal_event(self, materialization_id: bytes) -> Json:
+        header = self._records.get_header(materialization_id)
+        version = self._records.get_body(materialization_id, MaterializationRecord)
         run = self._build_run(version.start, version.partition)
         if header.outcome == "promoted":
             event = self._build_event("COMPLETE", header.at, run, body=version)
-            return event | {"outputs": [self._build_output_dataset(header.realm, actuation, version)]}
-        verdicts = self.store.find_by_subject(actuation, "verification", member=header.member)
-        checks = [check for v in verdicts for check in self._records.get_body(v.id, Verification).checks]
-        if verdicts and all(verdict.header.outcome == "passed" for verdict in verdicts):
+            return event | {
+                "outputs": [self._build_output_dataset(header.realm, materialization_id, version)]
+            }
+        verifications = self.store.find_by_subject(materialization_id, "verification", member=header.member)
+        checks = [check for v in verifications for check in self._records.get_body(v.id, Verification).checks]
+        if verifications and all(verification.header.outcome == "passed" for verification in verifications):
             # A dry run, or an agent's extract: the work was right, and left no version.
             return self._build_event("COMPLETE", header.at, run) | {"outputs": []}
-        why = "; ".join(convert_cause_to_json(check, self.sentences)["message"] for check in checks)
-        return self._build_event("FAIL", header.at, run, error=f"the result was discarded: {why}")
+        reason = "; ".join(convert_cause_to_json(check, self.rule_messages)["message"] for check in checks)
+        return self._build_event("FAIL", header.at, run, error=f"the result was discarded: {reason}")
 
     def _build_event(
         self,
@@ -198,8 +206,12 @@ class RunEventBuilder:
         body: MaterializationRecord | None = None,
         error: str = "",
     ) -> Json:
-        facts = build_governance_facet(self._records, run.decision, run.output, self.sentences, body)
-        facets = {FACET: {"_producer": PRODUCER, "_schemaURL": FACET_SCHEMA, **facts, **run.about}}
+        governance_facet = build_governance_facet(
+            self._records, run.decision, run.output, self.rule_messages, body
+        )
+        facets = {
+            FACET: {"_producer": PRODUCER, "_schemaURL": FACET_SCHEMA, **governance_facet, **run.facet_fields}
+        }
         # DataHub takes the orchestrator from this facet, and fails without one.
         facets["processing_engine"] = _build_standard_facet(
             "1-1-1", "ProcessingEngineRunFacet", name="comity", version=__version__
@@ -213,15 +225,18 @@ class RunEventBuilder:
             "eventTime": format_utc_timestamp(at),
             "producer": PRODUCER,
             "schemaURL": f"{_SPEC}/2-0-2/OpenLineage.json#/$defs/RunEvent",
-            "run": {"runId": str(uuid.uuid5(uuid.NAMESPACE_URL, f"{URN}run:{run.key}")), "facets": facets},
+            "run": {
+                "runId": str(uuid.uuid5(uuid.NAMESPACE_URL, f"{URN_PREFIX}run:{run.key}")),
+                "facets": facets,
+            },
             "job": {
                 "namespace": _escape_namespace(self.job_namespace),
-                "name": _build_default_dataset(facts["realm"], facts["asset"]).name,
+                "name": _build_default_dataset(governance_facet["realm"], governance_facet["asset"]).name,
             },
             "inputs": self._list_input_datasets(
-                bytes.fromhex(facts["intent"]), run, body.inputs if body else ()
+                bytes.fromhex(governance_facet["intent"]), run, body.inputs if body else ()
             ),
-            "outputs": self._list_known_outputs(run, facts["realm"]),
+            "outputs": self._list_known_outputs(run, governance_facet["realm"]),
         }
 
     def _list_known_outputs(self, run: _LineageRun, realm: str) -> list[Json]:
@@ -232,60 +247,70 @@ class RunEventBuilder:
         group = run.group
         if group.media_type == EXTRACT_TYPE:
             return []
-        item = group.items[group.find_partition_index(run.about.get("partition", "")) or 0]
-        place = self.place(realm, group.asset, item.partition)
-        was_made = item.generation > 1 and not get_extract_source(group.asset)
+        item = group.items[group.find_partition_index(run.facet_fields.get("partition", "")) or 0]
+        location = self.find_location(realm, group.asset, item.partition)
+        has_earlier_version = item.generation > 1 and not get_extract_source(group.asset)
         return (
-            [_convert_dataset_to_json(place or _build_default_dataset(realm, group.asset))]
-            if place or was_made
+            [_convert_dataset_to_json(location or _build_default_dataset(realm, group.asset))]
+            if location or has_earlier_version
             else []
         )
 
-    def _list_input_datasets(self, intent: bytes, run: _LineageRun, more: Iterable[bytes]) -> list[Json]:
+    def _list_input_datasets(
+        self, intent: bytes, run: _LineageRun, extra_inputs: Iterable[bytes]
+    ) -> list[Json]:
         group = run.group
-        item = group.find_partition_index(run.about.get("partition", ""))
-        read = dict.fromkeys((*group.inputs, *(group.items[item].inputs if item is not None else ()), *more))
+        item = group.find_partition_index(run.facet_fields.get("partition", ""))
+        input_ids = dict.fromkeys(
+            (*group.inputs, *(group.items[item].inputs if item is not None else ()), *extra_inputs)
+        )
         versions = (
             (self._records.get_header(id_).realm, self._records.get_body(id_, MaterializationRecord))
-            for id_ in read
+            for id_ in input_ids
         )
         slots = [(realm, body.asset, body.partition) for realm, body in versions]
         if group.crossings and (row := self.store.get_intent(intent)) is not None:
             crossed = decode_intent_state(row.state).crossed
-            behind = (slot for crossing in group.crossings for slot in crossed.get(crossing.origin.hex(), ()))
-            slots += [(self.realm_of(slot), slot[1], slot[2]) for slot in behind]
-        names = dict.fromkeys(self.place(*slot) or _build_default_dataset(*slot[:2]) for slot in slots)
+            crossed_slots = (
+                slot for crossing in group.crossings for slot in crossed.get(crossing.origin.hex(), ())
+            )
+            slots += [(self.find_environment(slot), slot[1], slot[2]) for slot in crossed_slots]
+        names = dict.fromkeys(
+            self.find_location(*slot) or _build_default_dataset(*slot[:2]) for slot in slots
+        )
         return [_convert_dataset_to_json(name) for name in names]
 
-    def _build_output_dataset(self, realm: str, actuation: bytes, version: MaterializationRecord) -> Json:
+    def _build_output_dataset(
+        self, realm: str, materialization_id: bytes, version: MaterializationRecord
+    ) -> Json:
         content, asset = version.content, _build_default_dataset(realm, version.asset)
         facets = {
             "version": _build_standard_facet(
-                "1-0-1", "DatasetVersionDatasetFacet", datasetVersion=actuation.hex()
+                "1-0-1", "DatasetVersionDatasetFacet", datasetVersion=materialization_id.hex()
             )
         }
         if content.columns:
             # Records name no types, and DataHub fails on a field without one.
             fields = [{"name": name, "type": "unknown"} for name in content.columns]
             facets["schema"] = _build_standard_facet("1-2-0", "SchemaDatasetFacet", fields=fields)
-        place = self.place(realm, version.asset, version.partition)
-        if place is not None:
+        location = self.find_location(realm, version.asset, version.partition)
+        if location is not None:
             # Partners know the data by the asset's name.
-            same = [_convert_dataset_to_json(asset) | {"type": "TABLE"}]
-            facets["symlinks"] = _build_standard_facet("1-0-1", "SymlinksDatasetFacet", identifiers=same)
-        return _convert_dataset_to_json(place or asset) | {"facets": facets}
+            aliases = [_convert_dataset_to_json(asset) | {"type": "TABLE"}]
+            facets["symlinks"] = _build_standard_facet("1-0-1", "SymlinksDatasetFacet", identifiers=aliases)
+        return _convert_dataset_to_json(location or asset) | {"facets": facets}
 
 
-def _convert_dataset_to_json(named: DatasetLocation) -> dict[str, Json]:
-    return {"namespace": _escape_namespace(named.namespace), "name": named.name}
+def _convert_dataset_to_json(dataset: DatasetLocation) -> dict[str, Json]:
+    return {"namespace": _escape_namespace(dataset.namespace), "name": dataset.name}
 
 
 def _escape_namespace(text: str) -> str:
     """Write each other byte as `=XX`. One namespace that Marquez cannot read breaks its list of all namespaces."""
-    spelled = _NOT_IN_A_NAMESPACE.sub(lambda match: "=" + match[0].encode().hex("=").upper(), text)
-    if len(spelled) <= NAMESPACE_CHARS_MAX:
-        return spelled
-    return spelled[: NAMESPACE_CHARS_MAX - 16] + sha256(spelled.encode()).hex()[:16]
+    escaped = _INVALID_NAMESPACE_CHAR.sub(lambda match: "=" + match[0].encode().hex("=").upper(), text)
+    if len(escaped) <= NAMESPACE_CHARS_MAX:
+        return escaped
+    return escaped[: NAMESPACE_CHARS_MAX - 16] + sha256(escaped.encode()).hex()[:16]
 
 
 def _build_default_dataset(realm: str, asset: str) -> DatasetLocation:

@@ -13,7 +13,7 @@ from urllib.parse import quote
 import msgspec
 
 from comity.node.formats.lineage_data import (
-    URN,
+    URN_PREFIX,
     ExportedVersion,
     Json,
     RecordReader,
@@ -25,11 +25,18 @@ from comity.node.formats.lineage_data import (
 from comity.protocol.exchange.bundle import Bundle
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
-_PREFIXES: Final = {"comity": f"{URN}term:"} | {
-    name: f"{URN}{name}:" for name in ("record", "work", "crossing", "member", "requester")
+_PREFIXES: Final = {"comity": f"{URN_PREFIX}term:"} | {
+    name: f"{URN_PREFIX}{name}:" for name in ("record", "work", "crossing", "member", "requester")
 }
 _CONTEXT: Final = "https://openprovenance.org/prov-jsonld/context.jsonld"
-_OF_WORK: Final = ("outcome", "purpose", "columnsWithheld", "columnsNotAllowed", "enforcement", "seen")
+_ACTIVITY_ATTRIBUTES: Final = (
+    "outcome",
+    "purpose",
+    "columnsWithheld",
+    "columnsNotAllowed",
+    "enforcement",
+    "seen",
+)
 
 
 def build_prov_document(bundle: Bundle) -> Json:
@@ -49,25 +56,25 @@ def build_prov_document(bundle: Bundle) -> Json:
     return {"@context": [_PREFIXES, _CONTEXT], "@graph": list(distinct.values())}
 
 
-def _build_prov_element(kind: str, name: str, label: str, **terms: str | int | list[str]) -> Json:
+def _build_prov_element(kind: str, name: str, label: str, **attributes: str | int | list[str]) -> Json:
     """An entity, an activity or an agent, with attributes in Comity's namespace. Empty attributes are left out."""
     element: Json = {"@type": kind, "@id": name, "label": [{"@value": label}]}
-    for term, value in terms.items():
+    for attribute, value in attributes.items():
         if isinstance(value, int):
-            element[f"comity:{term}"] = [{"@value": str(value), "@type": "xsd:long"}]
+            element[f"comity:{attribute}"] = [{"@value": str(value), "@type": "xsd:long"}]
         elif value:
-            element[f"comity:{term}"] = [
+            element[f"comity:{attribute}"] = [
                 {"@value": text} for text in ([value] if isinstance(value, str) else value)
             ]
     return element
 
 
 def _iter_prov_statements(records: RecordReader, version: ExportedVersion) -> Iterator[Json]:
-    body, header, asker = version.made, version.header, version.permitted.intent.requester
-    decided = build_governance_facet(records, body.permit, version.permitted, {}, body)
+    body, header, requester_id = version.materialization, version.header, version.permitted.intent.requester
+    governance_facet = build_governance_facet(records, body.permit, version.permitted, {}, body)
     entity, permit = f"record:{version.id.hex()}", f"record:{body.permit.hex()}"
-    work, member = f"work:{version.id.hex()}", f"member:{header.member}"
-    requester = f"requester:{quote(asker.removeprefix('spiffe://'))}"
+    activity, member = f"work:{version.id.hex()}", f"member:{header.member}"
+    requester = f"requester:{quote(requester_id.removeprefix('spiffe://'))}"
     yield _build_prov_element(
         "Entity",
         entity,
@@ -75,32 +82,34 @@ def _iter_prov_statements(records: RecordReader, version: ExportedVersion) -> It
         generation=body.generation,
         state=header.outcome or "",
         sha256=get_file_sha256(body.content),
-        **{term: decided[term] for term in ("realm", "owners", "dataClasses")},
+        **{attribute: governance_facet[attribute] for attribute in ("realm", "owners", "dataClasses")},
     )
     yield _build_prov_element(
         "Activity",
-        work,
+        activity,
         f"{'adopt' if version.is_adopted else 'make'} {format_version_name(body)}",
-        causes=[cause["message"] for cause in decided["causes"]],
-        votes=[f"{voter} {mode}" for voter, mode in decided["votes"].items()],
-        **{term: decided.get(term, "") for term in _OF_WORK},
+        causes=[cause["message"] for cause in governance_facet["causes"]],
+        votes=[f"{voter} {mode}" for voter, mode in governance_facet["votes"].items()],
+        **{attribute: governance_facet.get(attribute, "") for attribute in _ACTIVITY_ATTRIBUTES},
     ) | {
         "startTime": format_utc_timestamp(records.get_header(body.start).at),
         "endTime": format_utc_timestamp(header.at),
     }
-    yield _build_prov_element("Entity", permit, "permit", epoch=decided["epoch"]) | {"type": ["prov:Plan"]}
+    yield _build_prov_element("Entity", permit, "permit", epoch=governance_facet["epoch"]) | {
+        "type": ["prov:Plan"]
+    }
     yield _build_prov_element("Agent", member, header.member) | {"type": ["prov:Organization"]}
-    yield _build_prov_element("Agent", requester, asker)
+    yield _build_prov_element("Agent", requester, requester_id)
     yield {"@type": "Attribution", "entity": entity, "agent": member}
-    yield {"@type": "Association", "activity": work, "agent": requester, "plan": permit}
-    yield {"@type": "Delegation", "delegate": requester, "responsible": member, "activity": work}
+    yield {"@type": "Association", "activity": activity, "agent": requester, "plan": permit}
+    yield {"@type": "Delegation", "delegate": requester, "responsible": member, "activity": activity}
     if version.is_adopted:
-        yield {"@type": "Usage", "activity": work, "entity": entity}
+        yield {"@type": "Usage", "activity": activity, "entity": entity}
     else:
         yield {
             "@type": "Generation",
             "entity": entity,
-            "activity": work,
+            "activity": activity,
             "time": format_utc_timestamp(header.at),
         }
     sources = [f"record:{version_id.hex()}" for version_id in body.inputs]
@@ -110,5 +119,5 @@ def _iter_prov_statements(records: RecordReader, version: ExportedVersion) -> It
             "Entity", sources[-1], "data from another coalition", owners=list(crossing.state.owners)
         )
     for source in sources:
-        yield {"@type": "Usage", "activity": work, "entity": source}
-        yield {"@type": "Derivation", "generatedEntity": entity, "usedEntity": source, "activity": work}
+        yield {"@type": "Usage", "activity": activity, "entity": source}
+        yield {"@type": "Derivation", "generatedEntity": entity, "usedEntity": source, "activity": activity}

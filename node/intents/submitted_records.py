@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from comity.attestation.state_machines.releases import COPY_DECLINED, may_approve_site_response
 from comity.node.client.problems import RequestRefusedError
-from comity.node.client.result_preview_schemas import LOOKED
+from comity.node.client.result_preview_schemas import PREVIEW_CLAIM
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import require_governance
 from comity.node.derived_state.held_run_lookup import list_held_runs
@@ -19,7 +19,7 @@ from comity.node.intents.runs.held_run_updates import save_held_run_ticket
 from comity.protocol.bodies.execution import LaunchTicket, MaterializationRecord
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.pooling.records import LET_GO, NO_REASON, is_site_response_asset
+from comity.protocol.pooling.records import AGGREGATES_RELEASED, NO_REASON, is_site_response_asset
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from comity.protocol.serialization.kinds import list_kinds_with_trait
@@ -47,15 +47,17 @@ def submit_record(core: CoalitionCore, data: bytes) -> SubmitRecordResponse:
         raise RequestRefusedError("record_unreadable", f"Invalid record: {exc}", 422) from exc
     kind = record.header.kind
     if "submitted" not in record.kind.traits:
-        taken = ", ".join(sorted(list_kinds_with_trait("submitted")))
+        accepted_kinds = ", ".join(sorted(list_kinds_with_trait("submitted")))
         raise RequestRefusedError(
-            "kind_not_taken", f"Records of kind {kind} cannot be submitted. Accepted kinds: {taken}.", 422
+            "kind_not_taken",
+            f"Records of kind {kind} cannot be submitted. Accepted kinds: {accepted_kinds}.",
+            422,
         )
-    if claim == LET_GO:
+    if claim == AGGREGATES_RELEASED:
         _require_aggregate_release_approver(core, record)
     if claim == COPY_DECLINED:
         _require_generic_decline_reason(core, record)
-    if claim == LOOKED:
+    if claim == PREVIEW_CLAIM:
         raise RequestRefusedError(
             "look_refused",
             "A record that someone viewed a result cannot be submitted directly. Viewing a result is"
@@ -64,10 +66,10 @@ def submit_record(core: CoalitionCore, data: bytes) -> SubmitRecordResponse:
         )
     if kind == "epoch":
         return _accept_epoch(core, record)
-    if kind == "commit" and any(map(core.holdings.has_epoch, record.header.subject)):
+    if kind == "commit" and any(map(core.record_set.has_epoch, record.header.subject)):
         # A quorum may have committed an epoch in other records than those that this node holds.
         return {"record": record.id.hex(), "kind": kind, "new": False, "told": []}
-    if core.holdings.get(record.id) is not None:
+    if core.record_set.get(record.id) is not None:
         attach_ticket_to_held_runs(core, record)
         return {"record": record.id.hex(), "kind": kind, "new": False, "told": []}
     own = record.header.member == core.identity.member
@@ -92,12 +94,16 @@ def submit_record(core: CoalitionCore, data: bytes) -> SubmitRecordResponse:
 
 
 def _require_aggregate_release_approver(core: CoalitionCore, record: SignedRecord) -> None:
-    for answer in core.holdings.get_all(record.header.subject, MaterializationRecord):
+    for site_response in core.record_set.get_all(record.header.subject, MaterializationRecord):
         if not may_approve_site_response(
-            core.holdings, require_governance(core), record.header.authority, answer, core.clock.now()
+            core.record_set,
+            require_governance(core),
+            record.header.authority,
+            site_response,
+            core.clock.now(),
         ):
             text = (
-                f"Only a person at {answer.member} who can approve {answer.body.asset} can release its"
+                f"Only a person at {site_response.member} who can approve {site_response.body.asset} can release its"
                 " withheld aggregates."
             )
             raise RequestRefusedError("record_refused", text, 422)
@@ -107,7 +113,7 @@ def _require_generic_decline_reason(core: CoalitionCore, decline: SignedRecord) 
     """The asker reads the decline of an answer, and a reason could tell what the answer holds."""
     if getattr(decode_body(decline), "parameters", {}).get("reason") == NO_REASON:
         return
-    for version in core.holdings.get_all(decline.header.subject, MaterializationRecord):
+    for version in core.record_set.get_all(decline.header.subject, MaterializationRecord):
         if is_site_response_asset(version.body.asset):
             text = (
                 f"When you decline a site response, the reason must be {NO_REASON!r}, because the requester"
@@ -118,13 +124,13 @@ def _require_generic_decline_reason(core: CoalitionCore, decline: SignedRecord) 
 
 def list_record_recipients(core: CoalitionCore, record: SignedRecord) -> tuple[str, ...]:
     """The other members that get a record at once."""
-    others = tuple(sorted(set(core.holdings.epoch.members) - {core.identity.member}))
+    others = tuple(sorted(set(core.record_set.epoch.members) - {core.identity.member}))
     if record.kind.select_log(record.header.outcome) == "governance":
         return others
     if record.header.kind == "launch_ticket":
         # Each ask brings its ticket along.
         return ()
-    subjects = [core.holdings.get(subject) for subject in record.header.subject]
+    subjects = [core.record_set.get(subject) for subject in record.header.subject]
     if not subjects or None in subjects:
         return others
     return tuple(sorted({s.member for s in subjects if s is not None} & set(others)))
@@ -144,26 +150,26 @@ def attach_ticket_to_held_runs(core: CoalitionCore, record: SignedRecord) -> Non
     Raises:
         Refused: the credential does not cover such a run. With the ticket it would end as refused, so it stays held.
     """
-    ticket = core.holdings.get(record.id, LaunchTicket)
+    ticket = core.record_set.get(record.id, LaunchTicket)
     if ticket is None or not ticket.body.run:
         return
     if ticket.member != core.identity.member:
         return
-    named = [
-        held
-        for held in list_held_runs(core)
-        if held.origin == ticket.body.run and not has_launch_ticket(core, held)
+    matching_runs = [
+        held_run
+        for held_run in list_held_runs(core)
+        if held_run.origin == ticket.body.run and not has_launch_ticket(core, held_run)
     ]
-    credential = core.holdings.get(ticket.authority, Credential)
-    for held in named:
-        why = (
+    credential = core.record_set.get(ticket.authority, Credential)
+    for held_run in matching_runs:
+        reason = (
             "this node does not have the ticket's credential"
             if credential is None
-            else explain_credential_refusal(core, held, credential)
+            else explain_credential_refusal(core, held_run, credential)
         )
-        if why:
+        if reason:
             raise RequestRefusedError(
-                "record_refused", f"Run {held.run} would be refused with this ticket: {why}.", 422
+                "record_refused", f"Run {held_run.run} would be refused with this ticket: {reason}.", 422
             )
-    for held in named:
-        save_held_run_ticket(core, held, record)
+    for held_run in matching_runs:
+        save_held_run_ticket(core, held_run, record)

@@ -26,8 +26,10 @@ from comity.protocol.serialization.name_escaping import split_asset_name
 __all__ = [
     "ANSWER_BYTES_MAX",
     "ENDED",
+    "FINISHED_STATUSES",
     "PARTITIONS_SHOWN",
     "PARTITION_TAG",
+    "RESPONSE_BYTES_MAX",
     "TICKET_TAG",
     "TIMEOUT_S",
     "JobLocation",
@@ -41,10 +43,10 @@ __all__ = [
     "ticket_tags",
 ]
 
-ANSWER_BYTES_MAX: Final = 16 * 1_048_576
+RESPONSE_BYTES_MAX: Final = 16 * 1_048_576
 """The size of one answer: the list of all jobs of a large workspace."""
 TIMEOUT_S: Final = 30.0
-WORDS_MAX: Final = 300
+MESSAGE_LENGTH_MAX: Final = 300
 """Most characters of an error page or a message that are shown."""
 PARTITIONS_SHOWN: Final = 5
 """The number of partitions that a message names. They are the last ones, because people want those most."""
@@ -53,11 +55,11 @@ PARTITION_TAG: Final = "dagster/partition"
 PAGE_BYTES_MAX: Final = 16_384
 """The part of a page that is read for its words."""
 LOGIN_HINT: Final = "if it requires a login or token, pass a header with --header or COMITY_DAGSTER_HEADERS"
-_LOGIN: Final = frozenset({301, 302, 303, 307, 308, 401, 403})
+_LOGIN_STATUSES: Final = frozenset({301, 302, 303, 307, 308, 401, 403})
 _HEADER_NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _HEADER_VALUE: Final = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
 
-ENDED: Final = frozenset({"SUCCESS", "FAILURE", "CANCELED"})
+FINISHED_STATUSES: Final = frozenset({"SUCCESS", "FAILURE", "CANCELED"})
 
 
 class OrchestratorError(ComityError):
@@ -100,7 +102,7 @@ class RunState:
 
     @property
     def ended(self) -> bool:
-        return self.status in ENDED
+        return self.status in FINISHED_STATUSES
 
 
 class _NamedNode(msgspec.Struct):
@@ -194,25 +196,25 @@ class Webserver:
             ConfigError: The job was not found, or was found in more than one repository.
             OrchestratorError: The webserver didn't respond.
         """
-        answer = self.ask(_REPOSITORIES, {}).get("repositoriesOrError")
-        listed = self._parse_response(answer, _Repositories, "did not return its code locations")
-        places: list[JobLocation] = []
+        result = self.ask(_REPOSITORIES, {}).get("repositoriesOrError")
+        listed = self._parse_response(result, _Repositories, "did not return its code locations")
+        matches: list[JobLocation] = []
         for node in listed.nodes:
             place = JobLocation(node.location.name, node.name, job)
-            fits = location in ("", place.location) and repository in ("", place.repository)
-            if fits and any(candidate.name == job for candidate in node.jobs):
-                places.append(place)
-        if not places:
+            is_match = location in ("", place.location) and repository in ("", place.repository)
+            if is_match and any(candidate.name == job for candidate in node.jobs):
+                matches.append(place)
+        if not matches:
             where = "/".join(filter(None, (location, repository)))
             within = f" in {where}" if where else ""
             raise ConfigError(f"The job {job!r} was not found{within} at {self.url}.")
-        if len(places) > 1:
-            where = ", ".join(f"{place.location}/{place.repository}" for place in places[:8])
+        if len(matches) > 1:
+            where = ", ".join(f"{place.location}/{place.repository}" for place in matches[:8])
             raise ConfigError(
                 f"The job {job!r} exists in more than one place: {where}. Choose one with --location and"
                 " --repository."
             )
-        return places[0]
+        return matches[0]
 
     def require_partition(self, place: JobLocation, partition: str, assets: Sequence[str] = ()) -> None:
         """Check that some assets of a job have this partition, or have no partitions if none is named.
@@ -226,12 +228,12 @@ class Webserver:
             OrchestratorError: the webserver gives no answer.
         """
         job = _build_job_selector(place)
-        answer = self.ask(_ASSETS, {"job": job, "keys": _to_asset_key_inputs(assets)}).get("assetNodes")
-        listed = self._parse_response(answer, list[_Asset], f"did not return the assets of {place.job}")
-        whole = ["/".join(asset.assetKey.path) for asset in listed if not asset.isPartitioned]
-        if partition and whole and (assets or len(whole) == len(listed)):
+        result = self.ask(_ASSETS, {"job": job, "keys": _to_asset_key_inputs(assets)}).get("assetNodes")
+        listed = self._parse_response(result, list[_Asset], f"did not return the assets of {place.job}")
+        unpartitioned = ["/".join(asset.assetKey.path) for asset in listed if not asset.isPartitioned]
+        if partition and unpartitioned and (assets or len(unpartitioned) == len(listed)):
             raise ConfigError(
-                f"These assets are not partitioned: {', '.join(whole[:8])}. Launch them without --partition."
+                f"These assets are not partitioned: {', '.join(unpartitioned[:8])}. Launch them without --partition."
             )
         # In Dagster, all partitioned assets of a run have the same partitions, so one asset is enough.
         path = next((asset.assetKey.path for asset in listed if asset.isPartitioned), None)
@@ -244,15 +246,17 @@ class Webserver:
         known = [key for asset in partitioned for key in asset.partitionKeys]
         if partition in known:
             return
-        some = ", ".join(known[-PARTITIONS_SHOWN:]) or "none yet"
-        those = (
-            f"Latest partitions ({len(known)} in total): {some}"
+        latest_keys = ", ".join(known[-PARTITIONS_SHOWN:]) or "none yet"
+        partitions_hint = (
+            f"Latest partitions ({len(known)} in total): {latest_keys}"
             if len(known) > PARTITIONS_SHOWN
-            else f"Available partitions: {some}"
+            else f"Available partitions: {latest_keys}"
         )
         if partition:
-            raise ConfigError(f"{'/'.join(path)} has no partition {partition!r}. {those}.")
-        raise ConfigError(f"{'/'.join(path)} is partitioned, so you must specify --partition. {those}.")
+            raise ConfigError(f"{'/'.join(path)} has no partition {partition!r}. {partitions_hint}.")
+        raise ConfigError(
+            f"{'/'.join(path)} is partitioned, so you must specify --partition. {partitions_hint}."
+        )
 
     def launch(self, wanted: Launch) -> str:
         """Launch a run and return its ID.
@@ -276,20 +280,20 @@ class Webserver:
             "runConfigData": dict(wanted.config),
             "executionMetadata": {"tags": [{"key": k, "value": v} for k, v in sorted(tags.items())]},
         }
-        answer = self.ask(_LAUNCH, {"params": params}).get("launchRun")
-        return self._parse_response(answer, _LaunchResult, f"did not launch {wanted.place.job}").run.runId
+        result = self.ask(_LAUNCH, {"params": params}).get("launchRun")
+        return self._parse_response(result, _LaunchResult, f"did not launch {wanted.place.job}").run.runId
 
-    def _build_dimension_tags(self, wanted: Launch) -> dict[str, str]:
+    def _build_dimension_tags(self, launch: Launch) -> dict[str, str]:
         """The tags that give a function its key in each dimension. Without them Dagster passes one plain text."""
-        keys = wanted.partition.split("|")
+        keys = launch.partition.split("|")
         if len(keys) == 1:
             return {}
-        job = _build_job_selector(wanted.place)
-        answer = self.ask(_DIMENSIONS, {"job": job, "keys": _to_asset_key_inputs(wanted.assets)}).get(
+        job = _build_job_selector(launch.place)
+        result = self.ask(_DIMENSIONS, {"job": job, "keys": _to_asset_key_inputs(launch.assets)}).get(
             "assetNodes"
         )
         for asset in self._parse_response(
-            answer, list[_Dimensions], f"did not return the partitions of {wanted.place.job}"
+            result, list[_Dimensions], f"did not return the partitions of {launch.place.job}"
         ):
             # Dagster lists them in the order in which a key names them, and lets no key of one have a "|".
             names = [dimension.name for dimension in asset.partitionKeysByDimension]
@@ -303,8 +307,8 @@ class Webserver:
         Raises:
             OrchestratorError: The webserver didn't respond, or the run was not found.
         """
-        answer = self.ask(_RUN, {"run": run}).get("runOrError")
-        state = self._parse_response(answer, _Run, f"could not find run {run}")
+        result = self.ask(_RUN, {"run": run}).get("runOrError")
+        state = self._parse_response(result, _Run, f"could not find run {run}")
         return RunState(run, state.status, {tag.key: tag.value for tag in state.tags})
 
     def ask(self, query: str, variables: Mapping[str, Any]) -> dict[str, Any]:
@@ -314,22 +318,23 @@ class Webserver:
             OrchestratorError: there is no answer, or it is invalid.
         """
         data = self._post(json.dumps({"query": query, "variables": variables}).encode())
-        answer = _parse_json_object(data)
-        if "data" not in answer and "errors" not in answer:
-            words = _extract_page_text(data)
+        result = _parse_json_object(data)
+        if "data" not in result and "errors" not in result:
+            page_text = _extract_page_text(data)
             raise OrchestratorError(
-                f"{self.url} did not return a Dagster GraphQL response" + (f": {words}" if words else "")
+                f"{self.url} did not return a Dagster GraphQL response"
+                + (f": {page_text}" if page_text else "")
             )
-        fields = answer.get("data")
+        fields = result.get("data")
         if not isinstance(fields, dict):
-            raise OrchestratorError(f"{self.url}: {_extract_error_message(answer)}")
+            raise OrchestratorError(f"{self.url}: {_extract_error_message(result)}")
         return cast("dict[str, Any]", fields)
 
-    def _parse_response(self, answer: object, form: type[_T], otherwise: str) -> _T:
+    def _parse_response(self, result: object, schema: type[_T], failure_text: str) -> _T:
         try:
-            return msgspec.convert(answer, form)
+            return msgspec.convert(result, schema)
         except (msgspec.ValidationError, RecursionError) as exc:
-            raise OrchestratorError(f"{self.url} {otherwise}: {_extract_error_message(answer)}") from exc
+            raise OrchestratorError(f"{self.url} {failure_text}: {_extract_error_message(result)}") from exc
 
     def _post(self, body: bytes) -> bytes:
         parts = urllib.parse.urlsplit(self.url)
@@ -338,7 +343,7 @@ class Webserver:
         try:
             route.connection.request("POST", route.target, body, headers)
             response = route.connection.getresponse()
-            data = response.read(ANSWER_BYTES_MAX + 1)
+            data = response.read(RESPONSE_BYTES_MAX + 1)
         except (OSError, http.client.HTTPException) as exc:
             message = f"Cannot reach the Dagster webserver at {self.url}{route}: {exc}"
             raise OrchestratorUnreachableError(message) from exc
@@ -346,8 +351,10 @@ class Webserver:
             route.connection.close()
         if response.status != HTTPStatus.OK:
             raise OrchestratorError(f"{self.url}{route} {_describe_http_error(response, data)}")
-        if len(data) > ANSWER_BYTES_MAX:
-            raise OrchestratorError(f"The response from {self.url} is larger than {ANSWER_BYTES_MAX} bytes.")
+        if len(data) > RESPONSE_BYTES_MAX:
+            raise OrchestratorError(
+                f"The response from {self.url} is larger than {RESPONSE_BYTES_MAX} bytes."
+            )
         return data
 
     # Aliases for the names in earlier releases.
@@ -370,60 +377,60 @@ def _to_asset_key_inputs(assets: Sequence[str]) -> list[dict[str, list[str]]] | 
 def _parse_json_object(data: bytes) -> dict[str, Any]:
     """An answer as a JSON object; empty if it is none."""
     try:
-        answer: Any = json.loads(data)
+        result: Any = json.loads(data)
     except (ValueError, RecursionError):
         return {}
-    return cast("dict[str, Any]", answer) if isinstance(answer, dict) else {}
+    return cast("dict[str, Any]", result) if isinstance(result, dict) else {}
 
 
 def _describe_http_error(response: http.client.HTTPResponse, data: bytes) -> str:
     status = f"returned status {response.status}"
-    place = response.getheader("Location", "")
-    if HTTPStatus.MULTIPLE_CHOICES <= response.status < HTTPStatus.BAD_REQUEST and place:
+    redirect_url = response.getheader("Location", "")
+    if HTTPStatus.MULTIPLE_CHOICES <= response.status < HTTPStatus.BAD_REQUEST and redirect_url:
         # The query of a login's address may hold a secret.
-        words = f"redirected to {place.partition('?')[0][:WORDS_MAX]}"
+        detail = f"redirected to {redirect_url.partition('?')[0][:MESSAGE_LENGTH_MAX]}"
     else:
-        answer = _parse_json_object(data)
-        words = (
-            _extract_error_message(answer)
-            if answer
-            else _extract_page_text(data) or response.reason[:WORDS_MAX]
+        result = _parse_json_object(data)
+        detail = (
+            _extract_error_message(result)
+            if result
+            else _extract_page_text(data) or response.reason[:MESSAGE_LENGTH_MAX]
         )
-    return f"{status}: {words}" + (f" ({LOGIN_HINT})" if response.status in _LOGIN else "")
+    return f"{status}: {detail}" + (f" ({LOGIN_HINT})" if response.status in _LOGIN_STATUSES else "")
 
 
 class _VisibleTextParser(HTMLParser):
     def __init__(self) -> None:
         super().__init__()
-        self.found: list[str] = []
-        self._hidden = ""
+        self.tokens: list[str] = []
+        self._hidden_tag = ""
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         del attrs
-        self._hidden = self._hidden or (tag if tag in ("script", "style") else "")
+        self._hidden_tag = self._hidden_tag or (tag if tag in ("script", "style") else "")
 
     def handle_endtag(self, tag: str) -> None:
-        self._hidden = "" if tag == self._hidden else self._hidden
+        self._hidden_tag = "" if tag == self._hidden_tag else self._hidden_tag
 
     def handle_data(self, data: str) -> None:
-        if not self._hidden:
-            self.found += data.split()
+        if not self._hidden_tag:
+            self.tokens += data.split()
 
 
 def _extract_page_text(page: bytes) -> str:
     """The beginning of the text of a page."""
-    words = _VisibleTextParser()
-    words.feed(page[:PAGE_BYTES_MAX].decode(errors="replace"))
-    words.close()
-    text = " ".join(words.found)
-    return text if len(text) <= WORDS_MAX else f"{text[: WORDS_MAX - 3]}..."
+    parser = _VisibleTextParser()
+    parser.feed(page[:PAGE_BYTES_MAX].decode(errors="replace"))
+    parser.close()
+    text = " ".join(parser.tokens)
+    return text if len(text) <= MESSAGE_LENGTH_MAX else f"{text[: MESSAGE_LENGTH_MAX - 3]}..."
 
 
-def _extract_error_message(answer: object) -> str:
+def _extract_error_message(result: object) -> str:
     """The message of a Dagster error, without its stack."""
-    if not isinstance(answer, dict):
+    if not isinstance(result, dict):
         return "no reason given"
-    fields = cast("dict[str, object]", answer)
+    fields = cast("dict[str, object]", result)
     listed = fields.get("errors")
     if isinstance(listed, list) and listed:
         return "; ".join(_extract_error_message(error) for error in cast("list[object]", listed)[:4])
@@ -454,3 +461,5 @@ _RUN: Final = """query($run: ID!) { runOrError(runId: $run) { __typename
 
 # Aliases for the names in earlier releases.
 Place = JobLocation
+ANSWER_BYTES_MAX = RESPONSE_BYTES_MAX
+ENDED = FINISHED_STATUSES

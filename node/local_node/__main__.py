@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.client.local_node import POLL_S, find_local_node_by_directory, is_listening
+from comity.node.client.local_node import POLL_INTERVAL_S, find_local_node_by_directory, is_listening
 from comity.node.os_utils.process_lock import acquire_process_lock, is_node_process_running
 from comity.protocol.errors import ComityError, ConfigError
 
@@ -23,8 +23,8 @@ IDLE_S: Final = 600.0
 """The node ends after so many seconds without a request."""
 
 
-def main(words: Sequence[str]) -> int:
-    action, home, lock = words[0], Path(words[1]), int(words[2])
+def main(args: Sequence[str]) -> int:
+    action, home, lock = args[0], Path(args[1]), int(args[2])
 
     def report_status(**fields: Any) -> None:
         print(json.dumps(fields), flush=True)  # noqa: T201
@@ -40,7 +40,7 @@ def main(words: Sequence[str]) -> int:
     return 0
 
 
-def _run_local_node(action: str, home: Path, say: Any) -> None:
+def _run_local_node(action: str, home: Path, report_status: Any) -> None:
     node = find_local_node_by_directory(home)
     if node is None:
         raise ConfigError(f"{home} is not a local node directory.")
@@ -50,10 +50,10 @@ def _run_local_node(action: str, home: Path, say: Any) -> None:
         apply_project_policy(node)
     while is_node_process_running(home):
         if is_listening(home):
-            say(ready=True)
+            report_status(ready=True)
             return
         # It is ending.
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
     acquire_process_lock(home / "process.lock")
     import trio
 
@@ -68,8 +68,8 @@ def _run_local_node(action: str, home: Path, say: Any) -> None:
     async def run() -> None:
         await run_node(
             contents,
-            ready=lambda _: say(ready=True),
-            make_transport=lambda _house, _handler: NullTransport(),
+            ready=lambda _: report_status(ready=True),
+            make_transport=lambda _home, _handler: NullTransport(),
             idle_s=IDLE_S,
         )
 

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from comity.attestation.policy.rules import parse_rules
-from comity.node.client.local_node import OUTSIDE, POLICY_FILE, REALM, LocalNode
+from comity.node.client.local_node import EXTERNAL_DOMAIN, LOCAL_ENVIRONMENT, POLICY_FILE, LocalNode
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import write_coalition_file
 from comity.node.coalition.epoch_signing import sign_draft
@@ -33,14 +33,14 @@ from comity.protocol.decision_inputs.vouchers import VOUCHER
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName
 
-DAYS: Final = 3_650
+KEY_VALIDITY_DAYS: Final = 3_650
 """How long the keys of a local node are valid. Nobody renews them."""
-NAME: Final = "local"
-MEMBER: Final = "local.test"
+COALITION_NAME: Final = "local"
+DEFAULT_MEMBER: Final = "local.test"
 """The organization, if the rules name none. Nobody has a domain that ends in `.test` (RFC 6761)."""
-PURPOSE: Final = "development"
+DEFAULT_PURPOSE: Final = "development"
 """The purpose of steps that name none, if the policy lists no purposes."""
-_EVERYTHING: Final = """\
+_DEFAULT_POLICY_TOML: Final = """\
 name = "local"
 rules = "policy.cedar"
 
@@ -48,7 +48,7 @@ rules = "policy.cedar"
 pattern = "*/**"
 data_class = "data"
 """
-_PERMITTED: Final = """\
+_DEFAULT_POLICY_CEDAR: Final = """\
 @id("assets") permit(principal, action == Action::"materialize", resource is Asset);
 @id("columns") permit(principal, action == Action::"include", resource is Column);
 """
@@ -64,81 +64,83 @@ def apply_project_policy(node: LocalNode) -> None:
     digest = node.compute_rules_digest()
     home = NodeDirectory(node.home)
     if not home.config.exists() or digest != node.read_active_digest():
-        member, wanted = _build_coalition_settings(node)
+        member, new_coalition = _build_coalition_settings(node)
         if home.config.exists():
-            _begin_next_epoch(home, member, wanted)
+            _begin_next_epoch(home, member, new_coalition)
         else:
-            _create_node_directory(home, member, wanted, observe=not node.ruled)
+            _create_node_directory(home, member, new_coalition, audit_mode=not node.ruled)
     node.save_active_digest(digest)
 
 
 def _create_node_directory(
-    home: NodeDirectory, member: str, wanted: CoalitionOptions, *, observe: bool
+    home: NodeDirectory, member: str, new_coalition: CoalitionOptions, *, audit_mode: bool
 ) -> None:
     # A home is whole, or it is missing.
     draft = NodeDirectory(home.path.with_name(f"{home.path.name}.new"))
     home.require_short_socket_path()
     shutil.rmtree(draft.path, ignore_errors=True)
-    policy = wanted.policies[0].policy
-    purpose = policy.purposes[0].name if policy.purposes else PURPOSE
+    policy = new_coalition.policies[0].policy
+    purpose = policy.purposes[0].name if policy.purposes else DEFAULT_PURPOSE
     listen = "/ip4/127.0.0.1/tcp/0"
     settings = NodeDirectoryOptions(
-        member, "n1", listen, namespaces=(OUTSIDE,), purpose=purpose, observe=observe
+        member, "n1", listen, namespaces=(EXTERNAL_DOMAIN,), purpose=purpose, audit_mode=audit_mode
     )
-    create_coalition(wanted, [(draft, settings)])
+    create_coalition(new_coalition, [(draft, settings)])
     draft.path.rename(home.path)
 
 
-def _begin_next_epoch(home: NodeDirectory, member: str, wanted: CoalitionOptions) -> None:
-    hand = SigningContext(home, make_passphrase_reader(None))
-    if hand.read_config().member != member:
+def _begin_next_epoch(home: NodeDirectory, member: str, new_coalition: CoalitionOptions) -> None:
+    signing = SigningContext(home, make_passphrase_reader(None))
+    if signing.read_config().member != member:
         raise ConfigError(
-            f"The organization in the rules changed from {hand.read_config().member} to {member}. To start over"
+            f"The organization in the rules changed from {signing.read_config().member} to {member}. To start over"
             f" with a new local node, delete {home.path}"
         )
-    held = hand.read_coalition_file()
-    author = hand.load_organization_identity(None, held.coalition)
-    file = draft_next_epoch(held, author, now(), taxonomy=wanted.taxonomy, policies=wanted.policies)
-    file = sign_draft(file, author, read_card(home.card), now(), days=DAYS)
-    file = replace(file, records=(*file.records, *sign_initial_authority(hand, wanted)))
+    current_coalition = signing.read_coalition_file()
+    identity = signing.load_organization_identity(None, current_coalition.coalition)
+    file = draft_next_epoch(
+        current_coalition, identity, now(), taxonomy=new_coalition.taxonomy, policies=new_coalition.policies
+    )
+    file = sign_draft(file, identity, read_card(home.card), now(), days=KEY_VALIDITY_DAYS)
+    file = replace(file, records=(*file.records, *sign_initial_authority(signing, new_coalition)))
     draft = home.path.with_name(f"{home.path.name}.toml")
     write_coalition_file(draft, file)
-    joined = join_coalition(hand, draft, None)
-    if joined.problem:
-        raise ConfigError(f"The local node rejected the new rules: {joined.problem}")
+    join_result = join_coalition(signing, draft, None)
+    if join_result.problem:
+        raise ConfigError(f"The local node rejected the new rules: {join_result.problem}")
 
 
 def _build_coalition_settings(node: LocalNode) -> tuple[str, CoalitionOptions]:
     """The name of the organization, and its coalition of one by the project's rules."""
-    place = node.rules_dir if node.ruled else _write_default_rules(node.state_dir / "everything")
-    taxonomy = place / TAXONOMY_FILE
+    folder = node.rules_dir if node.ruled else _write_default_rules(node.state_dir / "everything")
+    taxonomy = folder / TAXONOMY_FILE
     if not taxonomy.is_file():
         taxonomy = _write_default_rules(node.state_dir / "everything") / TAXONOMY_FILE
     classes = read_taxonomy(taxonomy)
-    sources = read_policies([place / POLICY_FILE])
+    sources = read_policies([folder / POLICY_FILE])
     domains = [AssetName.from_id(rule.pattern).member for source in sources for rule in source.policy.assets]
-    member = next((domain for domain in domains if "*" not in domain), MEMBER)
+    member = next((domain for domain in domains if "*" not in domain), DEFAULT_MEMBER)
     return member, CoalitionOptions(
-        name=NAME,
+        name=COALITION_NAME,
         taxonomy=classes,
         policies=[
             NamedPolicy(file.name, _adapt_policy_to_single_member(_remove_review_rules(file.policy), member))
             for file in sources
         ],
         classes=(classes.classes[0].name,),
-        realms=(REALM,),
-        days=DAYS,
+        realms=(LOCAL_ENVIRONMENT,),
+        days=KEY_VALIDITY_DAYS,
     )
 
 
 def _remove_review_rules(policy: Policy) -> Policy:
     """A policy without the rules that need a review or a voucher. A developer's own code and data have none."""
     rules, sentences = policy.rules, dict(policy.sentences)
-    for passage in reversed(parse_rules(rules).written):
-        if any(need.code in (CODE_REVIEW, VOUCHER) for need in passage.rule.effects.needs):
-            tokens = passage.statement.tokens
+    for parsed_rule in reversed(parse_rules(rules).rules):
+        if any(need.code in (CODE_REVIEW, VOUCHER) for need in parsed_rule.rule.effects.needs):
+            tokens = parsed_rule.statement.tokens
             rules = rules[: tokens[0].offset] + rules[tokens[-1].end :]
-            sentences.pop(passage.rule.id, None)
+            sentences.pop(parsed_rule.rule.id, None)
     return msgspec.structs.replace(policy, rules=rules, sentences=sentences)
 
 
@@ -156,10 +158,10 @@ def _adapt_policy_to_single_member(policy: Policy, member: str) -> Policy:
     return msgspec.structs.replace(policy, sealed=(), recognises=(), critical=(), assets=assets)
 
 
-def _write_default_rules(place: Path) -> Path:
+def _write_default_rules(folder: Path) -> Path:
     """A folder with rules that cover everything and permit it, for a project without rules."""
-    place.mkdir(mode=0o700, exist_ok=True)
-    write_file(place / POLICY_FILE, _EVERYTHING.encode())
-    write_file(place / "policy.cedar", _PERMITTED.encode())
-    write_file(place / TAXONOMY_FILE, TAXONOMY_TEMPLATE.encode())
-    return place
+    folder.mkdir(mode=0o700, exist_ok=True)
+    write_file(folder / POLICY_FILE, _DEFAULT_POLICY_TOML.encode())
+    write_file(folder / "policy.cedar", _DEFAULT_POLICY_CEDAR.encode())
+    write_file(folder / TAXONOMY_FILE, TAXONOMY_TEMPLATE.encode())
+    return folder

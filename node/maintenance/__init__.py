@@ -1,4 +1,4 @@
 """Make, check, back up and restore a home; new keys; the doctor.
 
-Begin with `new_home`; `doctor` puts together what the `doctor_*` modules find.
+Begin with `new_node_directory`; `doctor` puts together what the `doctor_*` modules find.
 """

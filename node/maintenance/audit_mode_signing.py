@@ -29,7 +29,7 @@ log = structlog.get_logger("comity.node")
 
 
 class SignedAuditMode:
-    """A core's `observed` in a node with a home. No asset is in audit mode before `follow_audit_mode`.
+    """A core's `observed` in a node with a home. No asset is in audit mode before `sync_audit_mode`.
 
     Attributes:
         followed: the wish, the day and the policies for which `signed` was found.
@@ -37,7 +37,7 @@ class SignedAuditMode:
 
     def __init__(self, home: NodeDirectory) -> None:
         self.home, self.signed = home, AuditModePatterns()
-        self.followed: object = None
+        self.synced_state: object = None
 
     def __call__(self) -> AuditModePatterns:
         return (
@@ -58,7 +58,7 @@ class SignedAuditMode:
 def explain_signing_blocker(core: CoalitionCore) -> str:
     """Why the node cannot sign a change of control in a coalition; empty if it can."""
     if core.is_disk_reverted:
-        return f"its disk was reverted to an earlier state, so it needs a new key (run `{core.renewing}`)"
+        return f"its disk was reverted to an earlier state, so it needs a new key (run `{core.key_renewal_command}`)"
     is_certified = core.log.origin and core.clock.now() < (get_certificate_expiry(core) or 0)
     return "" if is_certified else f"its key has no valid certificate in coalition {core.name}"
 
@@ -72,33 +72,37 @@ def sync_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = No
     mode = core.callbacks.read_audit_mode
     if not isinstance(mode, SignedAuditMode):
         return
-    wish, cores = mode.read_requested_patterns(), core.coalitions.list_active_cores()
+    requested, cores = mode.read_requested_patterns(), core.coalitions.list_active_cores()
     today = core.clock.now() // DAY_S
-    state = (wish, today, [(core.holdings.epoch.number, len(core.policies)) for core in cores])
-    if governed is None and state == mode.followed:
+    state = (requested, today, [(core.record_set.epoch.number, len(core.policies)) for core in cores])
+    if governed is None and state == mode.synced_state:
         return
-    noted = read_governed_file(mode.home)
-    if state != mode.followed or mode.signed != wish:
-        earlier = AuditModePatterns(tuple(noted.get("signed", ()))) if mode.followed is None else mode.signed
-        if core.coalitions.out or not all(map(_can_sign_audit_mode, cores)):
+    governed_file = read_governed_file(mode.home)
+    if state != mode.synced_state or mode.signed != requested:
+        earlier = (
+            AuditModePatterns(tuple(governed_file.get("signed", ())))
+            if mode.synced_state is None
+            else mode.signed
+        )
+        if core.coalitions.unavailable or not all(map(_can_sign_audit_mode, cores)):
             # The earlier state stays for as long as each log states it.
             signed = (
                 earlier if all(_is_logged(coalition, earlier) for coalition in cores) else AuditModePatterns()
             )
         else:
-            signed, home = wish, mode.home
-            is_first = home.observed.exists() and not (home.governed.exists() or read_restores(home))
+            signed, home = requested, mode.home
+            is_first = home.audit_mode_file.exists() and not (home.governed.exists() or read_restores(home))
             for coalition in filter(_can_sign_audit_mode, core.coalitions):
                 _sign_audit_mode(
                     coalition,
-                    wish,
+                    requested,
                     is_first=is_first and not list_control_records(coalition.store, "audit_mode"),
                 )
-        for kept in (coalition.callbacks.read_audit_mode for coalition in core.coalitions):
-            if isinstance(kept, SignedAuditMode):
-                kept.signed, kept.followed = signed, state
-    content = {**(governed or noted), "signed": list(mode.signed.patterns)}
-    if (governed or noted) and content != noted:
+        for audit_mode in (coalition.callbacks.read_audit_mode for coalition in core.coalitions):
+            if isinstance(audit_mode, SignedAuditMode):
+                audit_mode.signed, audit_mode.synced_state = signed, state
+    content = {**(governed or governed_file), "signed": list(mode.signed.patterns)}
+    if (governed or governed_file) and content != governed_file:
         try:
             write_file(mode.home.governed, msgspec.json.encode(content))
         except ConfigError as exc:
@@ -110,37 +114,39 @@ def _can_sign_audit_mode(core: CoalitionCore) -> bool:
     return bool(core.policies) and not explain_signing_blocker(core)
 
 
-def _build_statement(core: CoalitionCore, observed: AuditModePatterns) -> AuditModeScope:
+def _build_statement(core: CoalitionCore, patterns: AuditModePatterns) -> AuditModeScope:
     return AuditModeScope(
-        *observed.split_by_policy_coverage({rule.pattern for p in core.policies for rule in p.policy.assets})
+        *patterns.split_by_policy_coverage({rule.pattern for p in core.policies for rule in p.policy.assets})
     )
 
 
-def _is_logged(core: CoalitionCore, observed: AuditModePatterns) -> bool:
+def _is_logged(core: CoalitionCore, patterns: AuditModePatterns) -> bool:
     *_, last = (
         AuditModeScope(),
         *parse_audit_mode_records(body.parameters for body in list_control_records(core.store, "audit_mode")),
     )
     # The policies of a new epoch may arrive after it.
-    return last == _build_statement(core, observed) if core.policies else last != AuditModeScope()
+    return last == _build_statement(core, patterns) if core.policies else last != AuditModeScope()
 
 
-def _needs_daily_signature(core: CoalitionCore, wish: AuditModePatterns) -> bool:
+def _needs_daily_signature(core: CoalitionCore, requested: AuditModePatterns) -> bool:
     """Audit mode is signed each day. Otherwise a report on a later period could leave out its only record."""
-    if _build_statement(core, wish) == AuditModeScope():
+    if _build_statement(core, requested) == AuditModeScope():
         return False
     today = core.clock.now() // DAY_S
     return all(at // DAY_S != today for _, at, _ in iter_control_records(core.store, "audit_mode"))
 
 
-def _sign_audit_mode(core: CoalitionCore, wish: AuditModePatterns, *, is_first: bool) -> None:
+def _sign_audit_mode(core: CoalitionCore, requested: AuditModePatterns, *, is_first: bool) -> None:
     """Sign a state, unless the log has it. `is_first`: the file is older than the log, and counted without a record."""
-    if not is_first and _is_logged(core, wish) and not _needs_daily_signature(core, wish):
+    if not is_first and _is_logged(core, requested) and not _needs_daily_signature(core, requested):
         return
     store, now, newest = core.store, core.clock.now(), core.log.get_latest_checkpoint()
     # A clock that was set back must not shorten the time in audit mode.
     latest = max(now, newest.at if newest else 0, *(row.updated for row in store.list_observations()))
-    beside = ({"latest": latest} if latest > now else {}) | ({"earlier": 1} if is_first else {})
+    extra_parameters = ({"latest": latest} if latest > now else {}) | ({"earlier": 1} if is_first else {})
     with store.open_batch(durable=True):
-        for part in _build_statement(core, wish).to_record_parameters():
-            write_control_record(store, core.identity.author, now, "audit_mode", {**part, **beside})
+        for part in _build_statement(core, requested).to_record_parameters():
+            write_control_record(
+                store, core.identity.signing_identity, now, "audit_mode", {**part, **extra_parameters}
+            )

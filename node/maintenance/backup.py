@@ -36,20 +36,20 @@ from comity.node.signing.context import now
 from comity.node.store.snapshot import check_store_integrity, write_store_snapshot
 from comity.protocol.errors import ConfigError
 
-MANIFEST: Final = "backup.json"
-FORMAT: Final = 1
+MANIFEST_NAME: Final = "backup.json"
+FORMAT_VERSION: Final = 1
 MANIFEST_BYTES_MAX: Final = 256 * 1_048_576
 """Bytes of the list of files. It holds more than a million indexes of subjects."""
 FILE_BYTES_MAX: Final = 16 * 1_048_576
 """Bytes of any file except databases and indexes. The largest is the coalition file, which has at most half as many."""
 CHUNK_BYTES: Final = 1_048_576
-STORE: Final = "store.sqlite3"
+STORE_FILE_NAME: Final = "store.sqlite3"
 """The name of the store in a backup, wherever the settings keep the store."""
-WEBHOOK: Final = "notify-secret"
+WEBHOOK_SECRET_NAME: Final = "notify-secret"
 """The name of the webhook's secret in a backup."""
-OPENLINEAGE: Final = "openlineage-token"
+OPENLINEAGE_TOKEN_NAME: Final = "openlineage-token"
 """The name of the token for the OpenLineage endpoint in a backup."""
-LOGIN: Final = "login.secret"
+LOGIN_SECRET_NAME: Final = "login.secret"
 """The file in which a restored node looks for the client secret of its provider. No backup holds that secret."""
 
 
@@ -86,7 +86,7 @@ def write_backup(
     *,
     force: bool = False,
     new_secret: bool = False,
-    told: ProgressCallback = lambda _: None,
+    on_progress: ProgressCallback = lambda _: None,
 ) -> Manifest:
     """Write a backup of a home into one file that only the owner can read. The node may run.
 
@@ -104,10 +104,10 @@ def write_backup(
     home, config = NodeDirectory(home.path), read_config(home.config)
     if not home.list_coalitions_including_damaged():
         raise ConfigError(f"{home.path} doesn't belong to any coalition yet, so there is nothing to back up.")
-    for place in home.list_coalitions_including_damaged():
-        if not place.coalition.exists():
+    for coalition_home in home.list_coalitions_including_damaged():
+        if not coalition_home.coalition.exists():
             raise ConfigError(
-                f"{place.coalition} is missing, so a node restored from this backup would lose that"
+                f"{coalition_home.coalition} is missing, so a node restored from this backup would lose that"
                 " coalition's rules. To diagnose the problem, run `comity node doctor`."
             )
     if target.exists() and not force:
@@ -115,44 +115,46 @@ def write_backup(
     if target.exists():
         _require_readable_coalitions(home, target)
     require_no_device(target)
-    begun, sealing = now(), build_sealing_backup_files(home, renew=new_secret)
+    started_at, sealing_files = now(), build_sealing_backup_files(home, renew=new_secret)
     with _create_temp_sibling_directory(target) as folder, _translate_os_errors(target, "written"):
         # Copy the files first: a running node may change them meanwhile.
-        small = {name: read_file(path, FILE_BYTES_MAX)[0] for name, path in _iter_small_files(home, config)}
-        for name, data in (small | sealing).items():
+        small_files = {
+            name: read_file(path, FILE_BYTES_MAX)[0] for name, path in _iter_small_files(home, config)
+        }
+        for name, data in (small_files | sealing_files).items():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).write_bytes(data)
         for name, database in _list_databases(home, config):
-            told("copying the store")
+            on_progress("copying the store")
             write_store_snapshot(database, folder / name)
-            told("verifying the copy")
+            on_progress("verifying the copy")
             check_store_integrity(folder / name)
-        told("writing the backup")
+        on_progress("writing the backup")
         paths = {path.relative_to(folder).as_posix(): path for path in folder.rglob("*") if path.is_file()}
         # An index is on disk before a record names it, and never changes.
         paths |= _find_files_by_backup_rule(home, "large")
         manifest = Manifest(
-            comity_backup=FORMAT,
-            made=begun,
+            comity_backup=FORMAT_VERSION,
+            made=started_at,
             version=__version__,
             member=config.member,
             node=config.node,
             files={name: _compute_file_entry(paths[name]) for name in sorted(paths)},
         )
-        _write_archive(folder / MANIFEST, manifest, paths)
-        (folder / MANIFEST).replace(target)
+        _write_archive(folder / MANIFEST_NAME, manifest, paths)
+        (folder / MANIFEST_NAME).replace(target)
         sync_folder(target.parent)
     # A job may back up a home that it can only read. The home then has no secret, and seals nothing.
     if new_secret or os.access(home.keys, os.W_OK):
-        install_backed_up_secrets(home, sealing)
+        install_backed_up_secrets(home, sealing_files)
     return manifest
 
 
 def _require_readable_coalitions(home: NodeDirectory, target: Path) -> None:
     """The earlier backup may hold the last sound copy of a coalition file."""
-    for place in home.list_coalitions():
+    for coalition_home in home.list_coalitions():
         try:
-            read_coalition_file(place.coalition)
+            read_coalition_file(coalition_home.coalition)
         except ConfigError as exc:
             raise ConfigError(
                 f"The existing backup {target} was not overwritten, because a coalition file is corrupted:"
@@ -170,13 +172,16 @@ def _find_files_by_backup_rule(home: NodeDirectory, backup: str) -> dict[str, Pa
 
 
 def _get_backup_rule(name: str) -> str:
-    fate = find_file_retention_rule(name)
-    return fate.backup if fate is not None else "left out"
+    rule = find_file_retention_rule(name)
+    return rule.backup if rule is not None else "left out"
 
 
 def _list_databases(home: NodeDirectory, config: Config) -> list[tuple[str, Path]]:
     """The databases, with their names. The stores come last, so that they hold each intent that a request names."""
-    stores = {place.store.name: place.resolve_store_path(config.store) for place in home.list_coalitions()}
+    stores = {
+        coalition_home.store.name: coalition_home.resolve_store_path(config.store)
+        for coalition_home in home.list_coalitions()
+    }
     others = {
         name: path
         for name, path in _find_files_by_backup_rule(home, "database").items()
@@ -188,7 +193,10 @@ def _list_databases(home: NodeDirectory, config: Config) -> list[tuple[str, Path
 def _iter_small_files(home: NodeDirectory, config: Config) -> Iterator[tuple[str, Path]]:
     """The files that a backup copies, by their names in it. The settings say where two secrets are."""
     yield from _find_files_by_backup_rule(home, "copied").items()
-    for name, secret in ((WEBHOOK, config.notify_secret_file), (OPENLINEAGE, config.openlineage_token_file)):
+    for name, secret in (
+        (WEBHOOK_SECRET_NAME, config.notify_secret_file),
+        (OPENLINEAGE_TOKEN_NAME, config.openlineage_token_file),
+    ):
         if secret:
             yield name, home.path / secret
 
@@ -200,15 +208,17 @@ def _compute_file_entry(path: Path) -> FileEntry:
 
 
 def _write_archive(draft: Path, manifest: Manifest, paths: dict[str, Path]) -> None:
-    listing = msgspec.json.format(msgspec.json.encode(manifest), indent=2)
-    if len(listing) > MANIFEST_BYTES_MAX:
+    manifest_json = msgspec.json.format(msgspec.json.encode(manifest), indent=2)
+    if len(manifest_json) > MANIFEST_BYTES_MAX:
         raise ConfigError(
             f"Too many files to back up ({len(paths)}). Move old indexes out of the subjects/ directory."
         )
     descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, OWNER_ONLY)
     with os.fdopen(descriptor, "wb") as out:
         with tarfile.open(fileobj=out, mode="w", format=tarfile.PAX_FORMAT) as archive:
-            _add_to_archive(archive, MANIFEST, len(listing), manifest.made, io.BytesIO(listing))
+            _add_to_archive(
+                archive, MANIFEST_NAME, len(manifest_json), manifest.made, io.BytesIO(manifest_json)
+            )
             for name, entry in manifest.files.items():
                 with paths[name].open("rb") as file:
                     _add_to_archive(archive, name, entry.bytes, manifest.made, file)
@@ -225,7 +235,9 @@ def _add_to_archive(archive: tarfile.TarFile, name: str, size: int, at: int, sou
 # Reading
 
 
-def unpack_backup(source: Path, home: NodeDirectory, told: ProgressCallback = lambda _: None) -> Manifest:
+def unpack_backup(
+    source: Path, home: NodeDirectory, on_progress: ProgressCallback = lambda _: None
+) -> Manifest:
     """Unpack a backup into a new home. The home then still lacks tokens and a key for its records.
 
     The store, the webhook's secret and the token for OpenLineage are put into the home, wherever the settings had them.
@@ -238,7 +250,7 @@ def unpack_backup(source: Path, home: NodeDirectory, told: ProgressCallback = la
         try:
             with tarfile.open(fileobj=file, mode="r:") as archive:
                 manifest = _read_manifest(source, archive.next(), archive)
-                told("unpacking")
+                on_progress("unpacking")
                 _extract_and_verify_files(source, archive, manifest, home)
         except (tarfile.TarError, ValueError, OverflowError, MemoryError) as exc:
             # For impossible numbers, `tarfile` raises Python's own errors.
@@ -250,17 +262,17 @@ def unpack_backup(source: Path, home: NodeDirectory, told: ProgressCallback = la
             f" for {manifest.node}."
         )
     # The backup must not choose these paths: it could make the node write anywhere, or use a key that its author knows.
-    kept = replace(
+    safe_config = replace(
         config,
-        store=Path(STORE),
-        notify_secret_file=config.notify_secret_file and WEBHOOK,
-        openlineage_token_file=config.openlineage_token_file and OPENLINEAGE,
-        login_secret_file=config.login_secret_file and LOGIN,
+        store=Path(STORE_FILE_NAME),
+        notify_secret_file=config.notify_secret_file and WEBHOOK_SECRET_NAME,
+        openlineage_token_file=config.openlineage_token_file and OPENLINEAGE_TOKEN_NAME,
+        login_secret_file=config.login_secret_file and LOGIN_SECRET_NAME,
     )
-    if kept != config:
-        write_config(home.config, kept, replace=True)
+    if safe_config != config:
+        write_config(home.config, safe_config, replace=True)
     for name in (name for name in manifest.files if _get_backup_rule(name) == "database"):
-        told("verifying the store")
+        on_progress("verifying the store")
         check_store_integrity(home.path / name)
     return manifest
 
@@ -277,7 +289,9 @@ def read_sealing_secrets(source: Path) -> list[bytes]:
                 listed = _read_manifest(source, archive.next(), archive).files
                 names = [name for name in listed if re.fullmatch(r"keys/sealing-.*", name)]
                 return [
-                    held.read(CHUNK_BYTES) for held in map(archive.extractfile, names) if held is not None
+                    reader.read(CHUNK_BYTES)
+                    for reader in map(archive.extractfile, names)
+                    if reader is not None
                 ]
         except (tarfile.TarError, KeyError, ValueError, OverflowError, MemoryError) as exc:
             raise ConfigError(f"{source} is not a node backup, or is truncated: {exc}") from exc
@@ -285,19 +299,21 @@ def read_sealing_secrets(source: Path) -> list[bytes]:
 
 def _read_manifest(source: Path, first: tarfile.TarInfo | None, archive: tarfile.TarFile) -> Manifest:
     """Read the list of files in a backup, and check it before anything is written."""
-    held = (
-        archive.extractfile(first) if first is not None and first.isreg() and first.name == MANIFEST else None
+    reader = (
+        archive.extractfile(first)
+        if first is not None and first.isreg() and first.name == MANIFEST_NAME
+        else None
     )
-    if first is None or held is None or first.size > MANIFEST_BYTES_MAX:
+    if first is None or reader is None or first.size > MANIFEST_BYTES_MAX:
         raise ConfigError(f"{source} is not a node backup. Specify a file created by `comity node backup`.")
     try:
-        manifest = msgspec.json.decode(held.read(), type=Manifest)
+        manifest = msgspec.json.decode(reader.read(), type=Manifest)
     except msgspec.MsgspecError as exc:
         raise ConfigError(f"This version of Comity can't read {source} as a backup: {exc}") from exc
-    if manifest.comity_backup != FORMAT:
+    if manifest.comity_backup != FORMAT_VERSION:
         raise ConfigError(
             f"{source} uses backup format {manifest.comity_backup} and was created by Comity"
-            f" {manifest.version}. This version of Comity supports only format {FORMAT}."
+            f" {manifest.version}. This version of Comity supports only format {FORMAT_VERSION}."
         )
     if "node.toml" not in manifest.files:
         raise ConfigError(
@@ -319,8 +335,8 @@ def _extract_and_verify_files(
     missing = dict(manifest.files)
     while (header := archive.next()) is not None:
         entry = missing.pop(header.name, None)
-        held = archive.extractfile(header) if header.isreg() and not header.issparse() else None
-        if entry is None or held is None or header.size != entry.bytes:
+        reader = archive.extractfile(header) if header.isreg() and not header.issparse() else None
+        if entry is None or reader is None or header.size != entry.bytes:
             raise ConfigError(f"{source}: {header.name!r:.80} doesn't match the backup's manifest")
         path = home.path / header.name
         digest = hashlib.sha256()
@@ -329,7 +345,7 @@ def _extract_and_verify_files(
                 (home.path / folder).mkdir(mode=0o700, exist_ok=True)
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, OWNER_ONLY)
             with os.fdopen(descriptor, "wb") as out:
-                while chunk := held.read(CHUNK_BYTES):
+                while chunk := reader.read(CHUNK_BYTES):
                     digest.update(chunk)
                     out.write(chunk)
                 out.flush()
@@ -385,11 +401,11 @@ def _create_temp_sibling_directory(path: Path) -> Generator[Path, None, None]:
 
 
 @contextmanager
-def _translate_os_errors(path: Path, doing: str) -> Generator[None, None, None]:
+def _translate_os_errors(path: Path, action: str) -> Generator[None, None, None]:
     """Turn errors of the file system into `ConfigError`. This module does so only here."""
     try:
         yield
     except OSError as exc:
         raise ConfigError(
-            f"{path} could not be {'created' if doing == 'made' else doing}: {exc.strerror or exc}"
+            f"{path} could not be {'created' if action == 'made' else action}: {exc.strerror or exc}"
         ) from exc

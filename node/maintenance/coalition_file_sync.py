@@ -25,7 +25,7 @@ from comity.node.coalition.next_epoch_drafts import update_card_key
 from comity.node.coalition.node_addresses import get_published_addresses, select_addresses_to_store
 from comity.node.core.core import CoalitionCore
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.private_files import PUBLIC, translate_os_errors, write_file
+from comity.node.node_dir.private_files import WORLD_READABLE, translate_os_errors, write_file
 from comity.protocol.bodies.governance import Member, NodeCertificate
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.body_decoding import decode_body
@@ -40,7 +40,7 @@ def write_roots(home: NodeDirectory, file: CoalitionFile) -> None:
     """
     folder = home.get_epoch_roots_path(0).parent
     with translate_os_errors(folder, "made"):
-        for directory in (home.further, home.folder, folder) if home.within else (folder,):
+        for directory in (home.coalitions_dir, home.folder, folder) if home.coalition_dir_name else (folder,):
             directory.mkdir(mode=0o700, exist_ok=True)
     texts = {
         home.get_epoch_roots_path(number): file.build_roots(number) for number in range(len(file.epochs))
@@ -49,14 +49,14 @@ def write_roots(home: NodeDirectory, file: CoalitionFile) -> None:
         text = format_roots(roots).encode()
         # Roots of earlier epochs never change, and each write waits for the disk.
         if not path.is_file() or path.read_bytes() != text:
-            write_file(path, text, mode=PUBLIC)
+            write_file(path, text, mode=WORLD_READABLE)
 
 
 def save_coalition(home: NodeDirectory, file: CoalitionFile) -> None:
     """Write the roots and the coalition file of a home. The coalition file is last: it makes the home a member.
 
     Raises:
-        ConfigError: as `write_roots` and `write_coalition`.
+        ConfigError: as `write_roots` and `write_coalition_file`.
     """
     write_roots(home, file)
     write_coalition_file(home.coalition, file)
@@ -85,23 +85,23 @@ class GovernanceRecords:
 
         Runs in the worker's thread.
         """
-        holdings = core.holdings
-        if holdings.list_missing_governance_digests():
+        record_set = core.record_set
+        if record_set.list_missing_governance_digests():
             return None
         bodies: dict[bytes, SignedRecord] = {}
-        for state in holdings.epochs.values():
-            bodies |= {record.id: record for record in holdings.list_governing_records(state.body)}
+        for state in record_set.epochs.values():
+            bodies |= {record.id: record for record in record_set.list_governing_records(state.body)}
         certificates = [
             record
-            for member in holdings.epoch.members
+            for member in record_set.epoch.members
             for record in core.store.find_by_kind("node_certificate", coalition=core.coalition, member=member)
         ]
-        commits = tuple(commit for state in holdings.epochs.values() for commit in state.commits)
+        commits = tuple(commit for state in record_set.epochs.values() for commit in state.commits)
         records = (tuple(bodies.values()), tuple(certificates), commits)
-        return cls(holdings.list_epoch_records(), *records, get_published_addresses(core))
+        return cls(record_set.list_epoch_records(), *records, get_published_addresses(core))
 
 
-def merge_governance_records(file: CoalitionFile, learned: GovernanceRecords) -> CoalitionFile:
+def merge_governance_records(file: CoalitionFile, governance: GovernanceRecords) -> CoalitionFile:
     """Return a coalition file with the newer epochs that a node has learned, and with nodes and keys that it lacks.
 
     Drafts take the keys of nodes from the file, and a node takes part in ballots only under a key that it has.
@@ -109,7 +109,7 @@ def merge_governance_records(file: CoalitionFile, learned: GovernanceRecords) ->
     Raises:
         ConfigError: the node knows another chain than the file.
     """
-    epochs = learned.epochs
+    epochs = governance.epochs
     for known, epoch in zip(file.epochs, epochs, strict=False):
         if known.id != epoch.id:
             raise ConfigError(
@@ -119,43 +119,45 @@ def merge_governance_records(file: CoalitionFile, learned: GovernanceRecords) ->
     if len(epochs) < len(file.epochs) or not epochs:
         return file
     newest = decode_epoch(epochs[-1])
-    listed = {entry.id: entry for entry in file.members}
+    member_entries = {entry.id: entry for entry in file.members}
     records = {record.id: record for record in file.records}
     if len(epochs) > len(file.epochs):
-        records |= {record.id: record for record in (*epochs, *learned.bodies, *learned.commits)}
-        present = {member.id for member in newest.members}
-        former = {member.id for record in epochs for member in decode_epoch(record).members} - present
-        listed = {member: entry for member, entry in listed.items() if member not in former}
+        records |= {record.id: record for record in (*epochs, *governance.bodies, *governance.commits)}
+        current_members = {member.id for member in newest.members}
+        former = {member.id for record in epochs for member in decode_epoch(record).members} - current_members
+        member_entries = {member: entry for member, entry in member_entries.items() if member not in former}
     for member in newest.members:
-        entry = listed.get(member.id)
+        entry = member_entries.get(member.id)
         if entry is not None and entry.nodes:
             keys = {compute_key_id(key) for key in member.keys}
-            signed = [record for record in learned.certificates if record.header.key in keys]
+            signed = [record for record in governance.certificates if record.header.key in keys]
             certificates = [
                 c for c in _select_latest_certificates(member, signed) if _is_renewed(file, entry, c)
             ]
         else:
-            certificates = _select_latest_certificates(member, learned.certificates)
+            certificates = _select_latest_certificates(member, governance.certificates)
         nodes = _apply_renewed_keys(
             entry.nodes if entry is not None else (), tuple(map(_to_node_entry, certificates))
         )
         records |= {record.id: record for record in certificates}
-        reached = (
-            replace(n, addresses=select_addresses_to_store(n.addresses, learned.addresses.get(n.node)))
+        addressed_nodes = (
+            replace(n, addresses=select_addresses_to_store(n.addresses, governance.addresses.get(n.node)))
             for n in nodes
         )
-        listed[member.id] = MemberEntry(member.id, member.keys, member.namespaces, tuple(reached))
+        member_entries[member.id] = MemberEntry(
+            member.id, member.keys, member.namespaces, tuple(addressed_nodes)
+        )
     draft = file.draft if file.draft is not None and file.draft.header.number >= len(epochs) else None
-    return CoalitionFile(file.name, file.made, tuple(listed.values()), tuple(records.values()), draft)
+    return CoalitionFile(file.name, file.made, tuple(member_entries.values()), tuple(records.values()), draft)
 
 
 def _select_latest_certificates(member: Member, certificates: Iterable[SignedRecord]) -> list[SignedRecord]:
     """Return the newest certificate of each node of a member, for at most `NODES_MAX` nodes."""
     newest: dict[str, SignedRecord] = {}
     for record in certificates:
-        held = newest.get(record.header.name)
+        current = newest.get(record.header.name)
         if record.header.member == member.id and (
-            held is None or _get_issue_order(held) < _get_issue_order(record)
+            current is None or _get_issue_order(current) < _get_issue_order(record)
         ):
             newest[record.header.name] = record
     return list(newest.values())[:NODES_MAX]
@@ -170,8 +172,8 @@ def _is_renewed(file: CoalitionFile, entry: MemberEntry, certificate: SignedReco
     new = _to_node_entry(certificate)
     for node in entry.nodes:
         if node.node == new.node and (node.key, node.transport_key) != (new.key, new.transport_key):
-            before = find_node_certificate(file.records, node.node, node.key)
-            return before is None or _get_issue_order(before) < _get_issue_order(certificate)
+            previous = find_node_certificate(file.records, node.node, node.key)
+            return previous is None or _get_issue_order(previous) < _get_issue_order(certificate)
     return False
 
 
@@ -190,19 +192,19 @@ def _to_node_entry(certificate: SignedRecord) -> NodeEntry:
     return NodeEntry(body.node, body.key, body.transport_key, ())
 
 
-def update_coalition_files(home: NodeDirectory, learned: GovernanceRecords) -> bool:
+def update_coalition_files(home: NodeDirectory, governance: GovernanceRecords) -> bool:
     """Write what a node has learned into its home. Return whether anything was new.
 
     Raises:
         ConfigError: the coalition file or the card is unreadable or cannot be written, or the file has another chain.
     """
     file = read_coalition_file(home.coalition)
-    newer = merge_governance_records(file, learned)
-    if newer == file and home.get_epoch_roots_path(len(file.epochs) - 1).exists():
+    updated_file = merge_governance_records(file, governance)
+    if updated_file == file and home.get_epoch_roots_path(len(file.epochs) - 1).exists():
         return False
-    save_coalition(home, newer)
+    save_coalition(home, updated_file)
     card = read_card(home.card)
     # The newest epoch may give the organization another key.
-    if (present := update_card_key(file, newer, card)) != card:
-        write_card(home.card, present)
+    if (updated_card := update_card_key(file, updated_file, card)) != card:
+        write_card(home.card, updated_card)
     return True

@@ -18,7 +18,7 @@ from typing import Any, Final
 import structlog
 
 from comity.attestation.evaluation.passed_checks import ASSET_CHECK
-from comity.attestation.state_machines.tracked_intent import UNDECIDED
+from comity.attestation.state_machines.tracked_intent import UNDECIDED_STATUSES
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import (
     CheckRequest,
@@ -38,13 +38,13 @@ from comity.node.messages.coded_reasons import convert_cause_to_reason
 from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, PartitionGroup, Start
 from comity.protocol.serialization.body_decoding import B, DecodedRecord, decode_body
-from comity.protocol.serialization.kinds import KIND_OF
+from comity.protocol.serialization.kinds import KIND_BY_BODY_TYPE
 from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type
 
 log = structlog.get_logger("comity.node")
 
-NEWEST_MAX: Final = 64
+RECENT_STEPS_MAX: Final = 64
 """Steps, and checked versions, that are compared: the newest of each store. A crash interrupts only one request."""
 
 
@@ -66,10 +66,10 @@ class _CoalitionStep:
         by_output: defaultdict[tuple[str, str, str], list[VerifiedRecord[Start]]] = defaultdict(list)
         for start in filter_by_body_type(Start, self.records):
             body = start.body
-            listed = (
+            partitions = (
                 item.partition for group in self.get_partition_groups(body.asset) for item in group.items
             )
-            for partition in filter(body.covers, listed) if body.last else (body.partition,):
+            for partition in filter(body.covers, partitions) if body.last else (body.partition,):
                 by_output[body.asset, partition, body.run.run].append(start)
         return dict(by_output)
 
@@ -78,12 +78,12 @@ class _CoalitionStep:
 
     def is_version_missing(self, asset: str, partition: str) -> bool:
         """Whether the coalition decides on an output, and has no promoted version of it."""
-        places = (
+        positions = (
             (group, group.find_partition_index(partition)) for group in self.get_partition_groups(asset)
         )
-        generations = (group.items[index].generation for group, index in places if index is not None)
+        generations = (group.items[index].generation for group, index in positions if index is not None)
         slots = ((self.intent.member, asset, partition, generation) for generation in generations)
-        return any(not self.core.holdings.get_committed_version_ids(slot) for slot in slots)
+        return any(not self.core.record_set.get_committed_version_ids(slot) for slot in slots)
 
 
 def repair_coalition_stores(core: CoalitionCore) -> None:
@@ -93,12 +93,12 @@ def repair_coalition_stores(core: CoalitionCore) -> None:
     for coalition in cores:
         _try_repair(coalition, "intent", partial(_withdraw_stranded_intents, coalition))
         _try_repair(coalition, "start", partial(steps.update, _iter_unfinished_steps(coalition)))
-    for shares in steps.values():
-        for source, other in permutations(shares, 2):
+    for coalition_steps in steps.values():
+        for source, other in permutations(coalition_steps, 2):
             _try_repair(other.core, "actuation", partial(_repair_versions, source, other))
             _try_repair(other.core, "actuation", partial(_repair_discards, source, other))
-        for other in shares[1:]:
-            _try_repair(other.core, "start", partial(_repair_starts, shares[0], other))
+        for other in coalition_steps[1:]:
+            _try_repair(other.core, "start", partial(_repair_starts, coalition_steps[0], other))
     for coalition in cores:
         _try_repair(coalition, "observation", partial(_repair_checks, coalition))
 
@@ -115,10 +115,12 @@ def _log_repair(core: CoalitionCore, kind: str, asset: str) -> None:
     log.info("twin_written", name=core.name, kind=kind, asset=asset)
 
 
-def _load_recent_own_records(core: CoalitionCore, form: type[B]) -> list[DecodedRecord[B]]:
+def _load_recent_own_records(core: CoalitionCore, body_type: type[B]) -> list[DecodedRecord[B]]:
     """The newest own records of a kind. They are not verified again."""
-    records = core.store.find_by_kind(KIND_OF[form], coalition=core.coalition, member=core.identity.member)
-    return [DecodedRecord(record, decode_body(record, form)) for record in records if record.body_bytes]
+    records = core.store.find_by_kind(
+        KIND_BY_BODY_TYPE[body_type], coalition=core.coalition, member=core.identity.member
+    )
+    return [DecodedRecord(record, decode_body(record, body_type)) for record in records if record.body_bytes]
 
 
 def _withdraw_stranded_intents(core: CoalitionCore) -> None:
@@ -130,11 +132,11 @@ def _withdraw_stranded_intents(core: CoalitionCore) -> None:
             for other, i in list_linked_intents(core, intent)
             if i != intent
         ]
-        if tracked.standing not in UNDECIDED or not others:
+        if tracked.status not in UNDECIDED_STATUSES or not others:
             continue
         if any(row is None for *_, row in others):
             # A coalition that is not open may have the intent.
-            if not core.coalitions.out:
+            if not core.coalitions.unavailable:
                 intent_submission.withdraw_intent(core, intent)
         elif any(intent_submission.has_work_started(other, i) for other, i, _ in others):
             intent_submission.withdraw_intent(core, intent)
@@ -148,59 +150,67 @@ def _iter_unfinished_steps(core: CoalitionCore) -> Iterator[tuple[frozenset[byte
         (r.body.intent, r.body.asset, r.body.partition)
         for r in _load_recent_own_records(core, MaterializationRecord)
     ]
-    begun = [
+    started = [
         (r.body.intent, r.body.asset, r.body.last or r.body.partition)
         for r in _load_recent_own_records(core, Start)
     ]
-    for newest in (written, begun):
+    for newest in (written, started):
         outputs: defaultdict[bytes, set[tuple[str, str]]] = defaultdict(set)
         for intent, asset, partition in newest:
             outputs[intent].add((asset, partition))
-        for intent, places in islice(outputs.items(), NEWEST_MAX):
+        for intent, asset_partitions in islice(outputs.items(), RECENT_STEPS_MAX):
             linked = list_linked_intents(core, intent)
-            asked = ((other, other.holdings.get(i, Intent)) for other, i in linked if len(linked) > 1)
-            shares = [_CoalitionStep(other, record) for other, record in asked if record is not None]
-            if len(shares) > 1 and any(
-                share.is_version_missing(*place) for share in shares for place in places
+            intents = ((other, other.record_set.get(i, Intent)) for other, i in linked if len(linked) > 1)
+            coalition_steps = [
+                _CoalitionStep(other, record) for other, record in intents if record is not None
+            ]
+            if len(coalition_steps) > 1 and any(
+                step.is_version_missing(*asset_partition)
+                for step in coalition_steps
+                for asset_partition in asset_partitions
             ):
-                yield frozenset(i for _, i in linked), shares
+                yield frozenset(i for _, i in linked), coalition_steps
 
 
 def _find_counterpart_start(
     other: _CoalitionStep, source: _CoalitionStep, version: MaterializationRecord
 ) -> str:
     """The start in another coalition under which a twin is recorded, as `actuations` chooses it."""
-    started = source.core.holdings.get(version.start, Start)
-    twins = other.starts.get((version.asset, version.partition, started.body.run.run)) if started else None
-    if not twins:
+    start_record = source.core.record_set.get(version.start, Start)
+    counterparts = (
+        other.starts.get((version.asset, version.partition, start_record.body.run.run))
+        if start_record
+        else None
+    )
+    if not counterparts:
         raise RequestRefusedError(
             "start_unknown",
             "Cannot restore a missing record in one of the step's coalitions. That coalition has no start"
             f" record for {version.asset}, which would show that the step began work on it.",
         )
-    return twins[-1].id.hex()
+    return counterparts[-1].id.hex()
 
 
 def _repair_versions(source: _CoalitionStep, other: _CoalitionStep) -> None:
-    promoted = (
+    committed = (
         record
         for record in filter_by_body_type(MaterializationRecord, source.records)
         if record.header.outcome == "promoted"
     )
     missing = [
-        record for record in promoted if other.is_version_missing(record.body.asset, record.body.partition)
+        record for record in committed if other.is_version_missing(record.body.asset, record.body.partition)
     ]
     # An intent lists each asset after those that it is made from.
     order = [group.asset for group in source.intent.body.classes]
     for asset in sorted({version.body.asset for version in missing}, key=order.index):
         versions = [version for version in missing if version.body.asset == asset]
         withheld = _load_withheld_rows(source, asset)
-        forms = [
+        requests = [
             _build_materialization_request(v.body, other, _find_counterpart_start(other, source, v.body))
             for v in versions
         ]
         materializations.record_counterpart_materializations(
-            other.core, [replace(f, withheld=withheld.get(f.partition, [])) for f in forms]
+            other.core, [replace(f, withheld=withheld.get(f.partition, [])) for f in requests]
         )
         _log_repair(other.core, "actuation", asset)
         for version in versions:
@@ -235,57 +245,74 @@ def _build_materialization_request(
 
 def _load_withheld_rows(source: _CoalitionStep, asset: str) -> dict[str, list[WithheldData]]:
     """The rows that obligations took from the versions of an asset under an intent, by partition."""
-    forms: defaultdict[str, list[WithheldData]] = defaultdict(list)
+    by_partition: defaultdict[str, list[WithheldData]] = defaultdict(list)
     for skip in count(0, QUERY_ROWS_MAX):
         page = source.core.store.list_withheld(asset, skip=skip, limit=QUERY_ROWS_MAX)
         for row in (row for _, row in page if row.intent == source.intent.id):
-            forms[row.partition].append(WithheldData(row.obligation, row.column, row.rows, list(row.values)))
+            by_partition[row.partition].append(
+                WithheldData(row.obligation, row.column, row.rows, list(row.values))
+            )
         if not page or page[-1][0] < source.intent.header.at:
             break
-    return forms
+    return by_partition
 
 
 def _repair_discards(source: _CoalitionStep, other: _CoalitionStep) -> None:
     def list_staged_records(
-        share: _CoalitionStep,
+        step: _CoalitionStep,
     ) -> list[tuple[tuple[str, str, bytes], VerifiedRecord[MaterializationRecord]]]:
         records = (
             record
-            for record in filter_by_body_type(MaterializationRecord, share.records)
+            for record in filter_by_body_type(MaterializationRecord, step.records)
             if record.header.outcome == "staged"
         )
         return [((r.body.asset, r.body.partition, r.body.content.digest), r) for r in records]
 
-    held = Counter(key for key, _ in list_staged_records(other))
+    staged_counts = Counter(key for key, _ in list_staged_records(other))
     for key, record in list_staged_records(source):
-        held[key] -= 1
+        staged_counts[key] -= 1
         verdict = next(iter(list_writer_verifications(source.core, record)), None)
-        if held[key] >= 0 or verdict is None or not other.is_version_missing(*key[:2]):
+        if staged_counts[key] >= 0 or verdict is None or not other.is_version_missing(*key[:2]):
             continue
-        form = _build_materialization_request(
+        request = _build_materialization_request(
             record.body, other, _find_counterpart_start(other, source, record.body)
         )
-        content = form.intent, form.start, form.asset, form.digest, form.size, form.media_type
+        content = (
+            request.intent,
+            request.start,
+            request.asset,
+            request.digest,
+            request.size,
+            request.media_type,
+        )
         causes, has_passed = (
             list(map(convert_cause_to_reason, verdict.body.checks)),
             verdict.header.outcome == "passed",
         )
         materializations.record_counterpart_discard(
             other.core,
-            DiscardRequest(*content, causes, form.partition, form.rows, passed=has_passed),
-            salted=form.salted,
+            DiscardRequest(*content, causes, request.partition, request.rows, passed=has_passed),
+            salted=request.salted,
         )
-        _log_repair(other.core, "actuation", form.asset)
+        _log_repair(other.core, "actuation", request.asset)
 
 
 def _repair_starts(first: _CoalitionStep, other: _CoalitionStep) -> None:
     """Begin the outputs that only the first coalition has begun. No work has followed such a start."""
-    ended = {record.body.start for record in first.records if isinstance(record.body, MaterializationRecord)}
+    finished_starts = {
+        record.body.start for record in first.records if isinstance(record.body, MaterializationRecord)
+    }
     missing: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
-    for (asset, partition, run), begun in first.starts.items():
-        twins = other.starts.get((asset, partition, run), [])
-        is_behind = len(twins) < len(begun) and all(twin.header.at <= begun[-1].header.at for twin in twins)
-        if is_behind and begun[-1].id not in ended and other.is_version_missing(asset, partition):
+    for (asset, partition, run), start_records in first.starts.items():
+        counterparts = other.starts.get((asset, partition, run), [])
+        is_behind = len(counterparts) < len(start_records) and all(
+            counterpart.header.at <= start_records[-1].header.at for counterpart in counterparts
+        )
+        if (
+            is_behind
+            and start_records[-1].id not in finished_starts
+            and other.is_version_missing(asset, partition)
+        ):
             missing[asset, run].append(partition)
     runs = sorted({run for *_, run in first.starts})
     for (asset, run), (partition, *also) in missing.items():
@@ -302,26 +329,37 @@ def _repair_checks(core: CoalitionCore) -> None:
         for record in _load_recent_own_records(core, Observation)
         if record.body.claim == ASSET_CHECK
     )
-    for version in islice(dict.fromkeys(i for header in results for i in header.subject), NEWEST_MAX):
-        record = core.holdings.get(version, MaterializationRecord)
+    for version in islice(dict.fromkeys(i for header in results for i in header.subject), RECENT_STEPS_MAX):
+        record = core.record_set.get(version, MaterializationRecord)
         if record is None:
             continue
-        for other, twin in core.coalitions.find_counterpart_records(core, record):
-            there = group_check_results(other, twin)
+        for other, counterpart in core.coalitions.find_counterpart_records(core, record):
+            counterpart_checks = group_check_results(other, counterpart)
             for check, observations in group_check_results(core, record).items():
-                if (last := _find_latest_unmatched_result(observations, there.get(check, []))) is not None:
+                if (
+                    last := _find_latest_unmatched_result(observations, counterpart_checks.get(check, []))
+                ) is not None:
                     severity: Any = last.body.parameters.get("severity", "error")
-                    place, passed = twin.body.partition, last.header.outcome == "passed"
+                    partition, passed = counterpart.body.partition, last.header.outcome == "passed"
                     record_check_result(
-                        other, CheckRequest(twin.body.asset, twin.id.hex(), check, passed, place, severity)
+                        other,
+                        CheckRequest(
+                            counterpart.body.asset, counterpart.id.hex(), check, passed, partition, severity
+                        ),
                     )
-                    _log_repair(other, "observation", twin.body.asset)
+                    _log_repair(other, "observation", counterpart.body.asset)
 
 
 def _find_latest_unmatched_result(
-    results: Sequence[VerifiedRecord[Observation]], twins: Sequence[VerifiedRecord[Observation]]
+    results: Sequence[VerifiedRecord[Observation]], counterparts: Sequence[VerifiedRecord[Observation]]
 ) -> VerifiedRecord[Observation] | None:
     """The newest result of which the twin has fewer, unless the twin has a later result."""
-    more = Counter(check.header.outcome for check in results) - Counter(twin.header.outcome for twin in twins)
-    last = max((r for r in results if r.header.outcome in more), key=lambda r: r.header.at, default=None)
-    return last if last is not None and all(twin.header.at <= last.header.at for twin in twins) else None
+    surplus = Counter(check.header.outcome for check in results) - Counter(
+        counterpart.header.outcome for counterpart in counterparts
+    )
+    last = max((r for r in results if r.header.outcome in surplus), key=lambda r: r.header.at, default=None)
+    return (
+        last
+        if last is not None and all(counterpart.header.at <= last.header.at for counterpart in counterparts)
+        else None
+    )

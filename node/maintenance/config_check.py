@@ -119,8 +119,10 @@ def _validate_card(home: NodeDirectory, config: Config, document: TomlDocument) 
 
 def _validate_members(files: Sequence[CoalitionFile], config: Config, document: TomlDocument) -> None:
     """Check that the settings name members of the coalition, and do not list the node itself as a peer."""
-    newest = (file.epochs[-1] if file.epochs else file.draft for file in files)
-    members = [member.id for epoch in newest if epoch is not None for member in decode_epoch(epoch).members]
+    newest_epochs = (file.epochs[-1] if file.epochs else file.draft for file in files)
+    members = [
+        member.id for epoch in newest_epochs if epoch is not None for member in decode_epoch(epoch).members
+    ]
     if config.member not in members:
         raise document.build_unknown_value_error(("member",), "coalition member", config.member, members)
     for peer in config.peers:
@@ -169,13 +171,14 @@ def _check_purpose(file: CoalitionFile, config: Config, document: TomlDocument) 
 
 def _check_peers(files: Sequence[CoalitionFile], document: TomlDocument) -> list[str]:
     """Warn of peers that the coalition file does not list: they are misspelt, or certified after it was written."""
-    listed = [node.node for file in files for entry in file.members for node in entry.nodes]
+    known_nodes = [node.node for file in files for entry in file.members for node in entry.nodes]
     return [
         str(
             document.build_error(
-                ("peers", peer), f"this peer is not in coalition.toml; {suggest_closest_name(peer, listed)}"
+                ("peers", peer),
+                f"this peer is not in coalition.toml; {suggest_closest_name(peer, known_nodes)}",
             )
         )
         for peer in document.values.get("peers", {})
-        if peer not in listed
+        if peer not in known_nodes
     ]

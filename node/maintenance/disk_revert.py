@@ -15,7 +15,7 @@ from comity.node.node_dir.restore_history import read_restores
 from comity.node.store.snapshot import open_read_only
 from comity.protocol.errors import StoreError
 
-_STOPPED: Final = """
+_STOPPED_LOG_QUERY: Final = """
 SELECT origin, key, (
     SELECT coalesce(max(at), 0) FROM leaves JOIN records USING (id)
     WHERE records.key = logs.key AND own_index IS NOT NULL AND (
@@ -30,10 +30,13 @@ record was witnessed, or written before the store was found to be a copy."""
 
 def _read_stopped_logs(home: NodeDirectory, config: Config) -> list[tuple[str, bytes, int]]:
     logs: list[tuple[str, bytes, int]] = []
-    for place in home.list_coalitions():
+    for coalition_home in home.list_coalitions():
         # The store may be missing, or of a release without logs.
-        with suppress(StoreError), open_read_only(place.resolve_store_path(config.store)) as connection:
-            logs += connection.execute(_STOPPED)
+        with (
+            suppress(StoreError),
+            open_read_only(coalition_home.resolve_store_path(config.store)) as connection,
+        ):
+            logs += connection.execute(_STOPPED_LOG_QUERY)
     return logs
 
 
@@ -46,11 +49,13 @@ def record_revert_as_restore(home: NodeDirectory, config: Config, key: bytes) ->
     """Note a restore if a key, given by its id, replaces one that has stopped. Returns whether the note is new.
 
     Raises:
-        ConfigError: as `note_restore`.
+        ConfigError: as `record_restore`.
     """
-    noted = {origin for restore in read_restores(home) for origin in restore.set_back}
+    recorded = {origin for restore in read_restores(home) for origin in restore.set_back}
     new = {
-        log: at for log, signer, at in _read_stopped_logs(home, config) if signer != key and log not in noted
+        log: at
+        for log, signer, at in _read_stopped_logs(home, config)
+        if signer != key and log not in recorded
     }
     if new:
         record_restore(home, min(new.values()), tuple(new))

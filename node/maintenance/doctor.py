@@ -1,8 +1,8 @@
 """`comity node doctor`: runs the checks for each coalition, and merges their findings. The doctor changes nothing.
 
 A finding says what is wrong with a node or its home, and which command repairs it.
-This module orders the checks. They are in `doctor_home` (files and their contents), `doctor_machine`
-(clock, port, disk, store, packages), `doctor_workers` (programs that run steps), `doctor_page` (the web page behind a
+This module orders the checks. They are in `doctor_node_dir` (files and their contents), `doctor_machine`
+(clock, port, disk, store, packages), `doctor_workers` (programs that run steps), `doctor_web_ui` (the web page behind a
 proxy) and `doctor_node` (answers of a running node). If a check needs something that is not sound, it is not tried, and
 its finding says what it needs.
 """
@@ -22,7 +22,7 @@ from comity.node.client.coalition_choice import (
 from comity.node.client.expiry_schemas import HealthProblem
 from comity.node.clock import Clock
 from comity.node.coalition.expiring_items import list_expiring_tokens
-from comity.node.coalition.expiry_messages import ENDING_CHECKS, build_expiry_problem
+from comity.node.coalition.expiry_messages import EXPIRY_CHECKS, build_expiry_problem
 from comity.node.coalition.memberships import find_coalition_problems, list_all_coalitions
 from comity.node.maintenance import (
     doctor_machine,
@@ -47,74 +47,83 @@ from comity.node.node_dir.expiry_dismissals import read_expiry_dismissals
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ConfigError
 
-_OF_ONE_OUT: Final = ("coalition", "membership", "certificate", "store")
+_AVAILABILITY_CHECKS: Final = ("coalition", "membership", "certificate", "store")
 """The checks that can say why a coalition is out."""
 
 
 def run_doctor(home: NodeDirectory, clock: Clock, environment: Mapping[str, str]) -> list[DoctorFinding]:
     """Run every check that can be tried, for each coalition of a home. The findings are in the order of `CHECKS`."""
     coalitions: dict[NodeDirectory, CoalitionMembership] = {}
-    out: dict[NodeDirectory, tuple[str, str]] = {}
+    unavailable: dict[NodeDirectory, tuple[str, str]] = {}
     # The checks of the files say what is wrong with them.
     with suppress(ConfigError, OSError):
-        coalitions, out = (
+        coalitions, unavailable = (
             (list_all_coalitions(home), find_coalition_problems(home))
             if home.has_multiple_coalitions
-            else (coalitions, out)
+            else (coalitions, unavailable)
         )
     if not coalitions:
         return _run_coalition_checks(home, clock, environment)
-    listed = list(coalitions.values())
-    names, parts = (
-        {place: get_coalition_label(entry, listed) for place, entry in coalitions.items()},
-        filter_active_coalitions(listed),
+    entries = list(coalitions.values())
+    names, active = (
+        {coalition_home: get_coalition_label(entry, entries) for coalition_home, entry in coalitions.items()},
+        filter_active_coalitions(entries),
     )
-    sound = [place for place, entry in coalitions.items() if entry in parts and place not in out]
-    by_place = {
-        place: _run_coalition_checks(place, clock, environment) for place in sound or [*coalitions][:1]
+    available = [
+        coalition_home
+        for coalition_home, entry in coalitions.items()
+        if entry in active and coalition_home not in unavailable
+    ]
+    findings_by_home = {
+        coalition_home: _run_coalition_checks(coalition_home, clock, environment)
+        for coalition_home in available or [*coalitions][:1]
     }
-    if len(parts) > 1:
-        by_place = {
-            place: [replace(f, command=add_coalition_option(f.command, names[place])) for f in findings]
-            for place, findings in by_place.items()
+    if len(active) > 1:
+        findings_by_home = {
+            coalition_home: [
+                replace(f, command=add_coalition_option(f.command, names[coalition_home])) for f in findings
+            ]
+            for coalition_home, findings in findings_by_home.items()
         }
     merged = [
         finding
-        if all(finding in others for others in by_place.values())
-        else replace(finding, about=f"{finding.about} in {names[place]}".lstrip())
-        for place, findings in by_place.items()
+        if all(finding in others for others in findings_by_home.values())
+        else replace(finding, about=f"{finding.about} in {names[coalition_home]}".lstrip())
+        for coalition_home, findings in findings_by_home.items()
         for finding in findings
     ]
-    for place, (_, problem) in out.items():
+    for coalition_home, (_, problem) in unavailable.items():
         merged += [
-            replace(cause, about=f"in {names[place]}")
-            for cause in _diagnose_unavailable_coalition(place, problem, clock)
+            replace(cause, about=f"in {names[coalition_home]}")
+            for cause in _diagnose_unavailable_coalition(coalition_home, problem, clock)
         ]
-    for place, belonging in coalitions.items():
-        if belonging.part == "left" and belonging not in parts and not place.left.exists():
+    for coalition_home, membership in coalitions.items():
+        if membership.part == "left" and membership not in active and not coalition_home.left_marker.exists():
             text = (
                 "This organization is not a member in the coalition's latest epoch. If that is expected,"
                 " confirm it by running:"
             )
-            leave = (
-                f"comity coalition leave --immediately --coalition {quote_for_shell(names[place])} --home"
-                f" {home.quoted_path}"
+            leave_command = (
+                f"comity coalition leave --immediately --coalition {quote_for_shell(names[coalition_home])}"
+                f" --home {home.quoted_path}"
             )
-            merged.append(build_warning_finding("membership", text, leave, about=f"in {names[place]}"))
+            merged.append(
+                build_warning_finding("membership", text, leave_command, about=f"in {names[coalition_home]}")
+            )
     return sorted(dict.fromkeys(merged), key=lambda finding: CHECKS.index(finding.check))
 
 
 def _diagnose_unavailable_coalition(home: NodeDirectory, problem: str, clock: Clock) -> list[DoctorFinding]:
     """The findings of a coalition that is out. The node has not opened its store, even if it runs."""
-    examined = DoctorContext(home, clock, {}, entered=True)
+    context = DoctorContext(home, clock, {}, is_home_readable=True)
     checks = (
         doctor_node_dir.check_settings,
         doctor_node_dir.check_keys,
-        *doctor_node_dir.CHECKS_OF_COALITION,
+        *doctor_node_dir.COALITION_CHECKS,
         doctor_machine.check_store_file,
     )
-    findings = [finding for check in checks for finding in check(examined)]
-    reasons = [f for f in findings if f.check in _OF_ONE_OUT and f.verdict == "wrong"]
+    findings = [finding for check in checks for finding in check(context)]
+    reasons = [f for f in findings if f.check in _AVAILABILITY_CHECKS and f.verdict == "wrong"]
     text = (
         "The coalition is unavailable, so the steps that it governs will wait until you fix the problem and"
         f" restart the node: {problem}"
@@ -125,9 +134,9 @@ def _diagnose_unavailable_coalition(home: NodeDirectory, problem: str, clock: Cl
 def _run_coalition_checks(
     home: NodeDirectory, clock: Clock, environment: Mapping[str, str]
 ) -> list[DoctorFinding]:
-    examined = DoctorContext(home, clock, environment)
-    findings = [*doctor_node_dir.check_directory_access(examined)]
-    if not examined.entered:
+    context = DoctorContext(home, clock, environment)
+    findings = [*doctor_node_dir.check_directory_access(context)]
+    if not context.is_home_readable:
         return [
             *findings,
             *(
@@ -138,8 +147,8 @@ def _run_coalition_checks(
     checks: tuple[Check, ...] = (
         # The other checks depend on whether the node runs.
         doctor_node.check_node_responds,
-        *doctor_node_dir.CHECKS_OF_FILES,
-        *doctor_node_dir.CHECKS_OF_COALITION,
+        *doctor_node_dir.FILE_CHECKS,
+        *doctor_node_dir.COALITION_CHECKS,
         *doctor_machine.CHECKS,
         *doctor_workers.CHECKS,
         check_restore,
@@ -148,30 +157,34 @@ def _run_coalition_checks(
         *doctor_node.CHECKS,
         doctor_node_dir.check_wildcard_publishing,
     )
-    findings += [finding for check in checks for finding in check(examined)]
-    return sorted(_merge_health_problems(examined, findings), key=lambda finding: CHECKS.index(finding.check))
+    findings += [finding for check in checks for finding in check(context)]
+    return sorted(_merge_health_problems(context, findings), key=lambda finding: CHECKS.index(finding.check))
 
 
 def _to_finding(problem: HealthProblem) -> DoctorFinding:
     """Convert a health problem to a finding, formatting an expiration notice as a complete sentence."""
     finding = DoctorFinding(**problem)
-    if finding.check not in ENDING_CHECKS:
+    if finding.check not in EXPIRY_CHECKS:
         return finding
     text = finding.sentence.removesuffix(".")
     return replace(finding, sentence=f"{text[:1].upper()}{text[1:]}.")
 
 
-def _merge_health_problems(examined: DoctorContext, findings: list[DoctorFinding]) -> list[DoctorFinding]:
+def _merge_health_problems(context: DoctorContext, findings: list[DoctorFinding]) -> list[DoctorFinding]:
     """Add the problems of the node's health, unless a check has said more about them. Tokens need no running node."""
-    problems: list[HealthProblem] = examined.answers.get("status", {}).get("problems", [])
-    if not examined.is_responding:
-        now, ignored = examined.clock.now(), read_expiry_dismissals(examined.home)
-        due = (ending for ending in list_expiring_tokens(examined.home, "") if ending.is_due(now))
+    problems: list[HealthProblem] = context.responses.get("status", {}).get("problems", [])
+    if not context.is_responding:
+        now, ignored = context.clock.now(), read_expiry_dismissals(context.home)
+        due = (expiring for expiring in list_expiring_tokens(context.home, "") if expiring.is_due(now))
         problems = [
-            build_expiry_problem(ending, now, examined.home) for ending in due if ending.id not in ignored
+            build_expiry_problem(expiring, now, context.home)
+            for expiring in due
+            if expiring.id not in ignored
         ]
-    explained = {finding.check for finding in findings if finding.verdict in ("warning", "wrong")}
-    explained = (explained - set(ENDING_CHECKS)) | (explained & {"certificate"}) | {"coalition"}
-    added = [_to_finding(problem) for problem in problems if problem["check"] not in explained]
-    troubled = {finding.check for finding in added if finding.check in ENDING_CHECKS}
-    return [*(f for f in findings if f.verdict != "ok" or f.check not in troubled), *added]
+    reported_checks = {finding.check for finding in findings if finding.verdict in ("warning", "wrong")}
+    reported_checks = (
+        (reported_checks - set(EXPIRY_CHECKS)) | (reported_checks & {"certificate"}) | {"coalition"}
+    )
+    added = [_to_finding(problem) for problem in problems if problem["check"] not in reported_checks]
+    failing_checks = {finding.check for finding in added if finding.check in EXPIRY_CHECKS}
+    return [*(f for f in findings if f.verdict != "ok" or f.check not in failing_checks), *added]

@@ -87,13 +87,13 @@ class DoctorContext:
     home: NodeDirectory
     clock: Clock
     environment: Mapping[str, str]
-    entered: bool = False
+    is_home_readable: bool = False
     config: Config | None = None
     file: CoalitionFile | None = None
     epoch: EpochState | None = None
     keys: dict[str, PublicKey] = field(default_factory=dict[str, PublicKey])
-    answers: dict[str, Any] = field(default_factory=dict[str, Any])
-    asked: tuple[int, int] | None = None
+    responses: dict[str, Any] = field(default_factory=dict[str, Any])
+    status_request_times: tuple[int, int] | None = None
     is_up: bool = False
 
     @property
@@ -103,7 +103,7 @@ class DoctorContext:
     @property
     def is_responding(self) -> bool:
         """Whether the home's node answers."""
-        return "status" in self.answers
+        return "status" in self.responses
 
     @property
     def start_command(self) -> str:
@@ -118,19 +118,19 @@ class DoctorContext:
     @property
     def renew_command(self) -> str:
         """The command that gives the node a new key and certificate."""
-        named = "" if self.home.devices.exists() else " --organization-key FILE"
-        return f"comity key renew --home {self.home.quoted_path}{named}"
+        key_option = "" if self.home.devices.exists() else " --organization-key FILE"
+        return f"comity key renew --home {self.home.quoted_path}{key_option}"
 
 
 Check: TypeAlias = Callable[[DoctorContext], Iterable[DoctorFinding]]
 
 
-def build_ok_finding(check: str, sentence: str, about: str = "") -> DoctorFinding:
-    return DoctorFinding(check, "ok", sentence, about)
+def build_ok_finding(check: str, message: str, about: str = "") -> DoctorFinding:
+    return DoctorFinding(check, "ok", message, about)
 
 
-def build_warning_finding(check: str, sentence: str, command: str = "", about: str = "") -> DoctorFinding:
-    return DoctorFinding(check, "warning", sentence, about, command)
+def build_warning_finding(check: str, message: str, command: str = "", about: str = "") -> DoctorFinding:
+    return DoctorFinding(check, "warning", message, about, command)
 
 
 def build_error_finding(
@@ -139,5 +139,5 @@ def build_error_finding(
     return DoctorFinding(check, "wrong", str(problem), about, command)
 
 
-def build_skipped_finding(check: str, because: str) -> DoctorFinding:
-    return DoctorFinding(check, "not tried", because)
+def build_skipped_finding(check: str, reason: str) -> DoctorFinding:
+    return DoctorFinding(check, "not tried", reason)

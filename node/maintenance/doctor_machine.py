@@ -29,31 +29,33 @@ from comity.node.maintenance.doctor_findings import (
 from comity.node.maintenance.service_unit import SYSTEM_UNITS, find_linked_units
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.address import find_bind_problem, split_host_port
-from comity.protocol.limits import ASK_AHEAD_S
+from comity.protocol.limits import VOTE_REQUEST_AHEAD_S
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
-CLOCKS_APART_S: Final = ASK_AHEAD_S
+CLOCK_SKEW_MAX_S: Final = VOTE_REQUEST_AHEAD_S
 """Seconds that an ask may lie ahead of a voter's clock. Voters decline asks that are further ahead."""
 YAMUX_PREFIX: Final = "PY_YAMUX_"
-YAMUX_MEASURED: Final = {"PY_YAMUX_RELEASE_ON_READ": "0"}
+YAMUX_TESTED_VALUES: Final = {"PY_YAMUX_RELEASE_ON_READ": "0"}
 """The values that the benchmarks set. Other values change how connections send, and their effect is unknown."""
-_PINNED: Final = re.compile(r"([A-Za-z0-9_.-]+)(?:\[[^\]]*\])?\s*([^;]*)(?:;\s*extra == .([a-z]+).)?")
-_DECLINED: Final = "clock"
-_MISSING: Final = "The package is not installed. Install it from Comity's source directory."
+_REQUIREMENT_PATTERN: Final = re.compile(
+    r"([A-Za-z0-9_.-]+)(?:\[[^\]]*\])?\s*([^;]*)(?:;\s*extra == .([a-z]+).)?"
+)
+_CLOCK_DECLINE_CODE: Final = "clock"
+_MISSING_PACKAGE_MESSAGE: Final = "The package is not installed. Install it from Comity's source directory."
 
 
-def check_clock(examined: DoctorContext) -> list[DoctorFinding]:
+def check_clock(context: DoctorContext) -> list[DoctorFinding]:
     """Compare the clock with signed times, with the node's clock, and with the reasons why members gave no vote."""
-    now = examined.clock.now()
-    set_it = "timedatectl set-ntp true"
-    file = examined.file
-    if file is not None and now < (started := decode_epoch(file.epochs[0]).started) - ASK_AHEAD_S:
+    now = context.clock.now()
+    sync_command = "timedatectl set-ntp true"
+    file = context.file
+    if file is not None and now < (started := decode_epoch(file.epochs[0]).started) - VOTE_REQUEST_AHEAD_S:
         text = (
             f"This machine's clock reads {format_utc_timestamp(now)}, which is before epoch 0 was signed"
             f" ({format_utc_timestamp(started)})."
         )
-        return [build_error_finding("clock", text, set_it)]
-    if not examined.is_responding:
+        return [build_error_finding("clock", text, sync_command)]
+    if not context.is_responding:
         text = (
             f"The current time is {format_utc_timestamp(now)}."
             " Comparing it with other members' clocks requires a running"
@@ -61,22 +63,25 @@ def check_clock(examined: DoctorContext) -> list[DoctorFinding]:
         )
         return [build_ok_finding("clock", text)]
     # The node looked at its clock at some moment while it was asked.
-    before, after = examined.asked or (now, now)
-    node_time = int(examined.answers["status"]["now"])
-    apart = node_time - min(max(node_time, before), after)
-    if abs(apart) > CLOCKS_APART_S:
+    before, after = context.status_request_times or (now, now)
+    node_time = int(context.responses["status"]["now"])
+    skew = node_time - min(max(node_time, before), after)
+    if abs(skew) > CLOCK_SKEW_MAX_S:
         return [
             build_error_finding(
-                "clock", f"The node's clock differs from this machine's clock by {apart} seconds.", set_it
+                "clock",
+                f"The node's clock differs from this machine's clock by {skew} seconds.",
+                sync_command,
             )
         ]
-    votes = (vote for row in examined.answers.get("waiting", ()) for vote in row["votes"].items())
-    off = sorted({member for member, vote in votes if vote == _DECLINED})
-    if off:
+    votes = (vote for row in context.responses.get("waiting", ()) for vote in row["votes"].items())
+    declining_members = sorted({member for member, vote in votes if vote == _CLOCK_DECLINE_CODE})
+    if declining_members:
         text = (
-            f"{', '.join(off)} declined to vote because either their clock or this machine's clock is wrong."
+            f"{', '.join(declining_members)} declined to vote because either their clock or this machine's"
+            " clock is wrong."
         )
-        return [build_warning_finding("clock", text, set_it)]
+        return [build_warning_finding("clock", text, sync_command)]
     # The node's answers do not include declined votes on intents that were decided anyway.
     return [
         build_ok_finding(
@@ -90,23 +95,25 @@ def check_clock(examined: DoctorContext) -> list[DoctorFinding]:
 def check_packages(_: DoctorContext) -> Iterator[DoctorFinding]:
     """Check that the packages of a node are installed, and that pinned packages have the pinned version."""
     problems: list[DoctorFinding] = []
-    mended = "pip install '/path/to/comity[node]'"
+    fix_command = "pip install '/path/to/comity[node]'"
     for name, pinned in _iter_required_packages():
         installed = _get_installed_version(name)
         if installed is None and name == "libp2p":
-            text = f"The node can't connect to other members without this package. {_MISSING}"
-            problems.append(build_warning_finding("packages", text, mended, about=name))
+            text = f"The node can't connect to other members without this package. {_MISSING_PACKAGE_MESSAGE}"
+            problems.append(build_warning_finding("packages", text, fix_command, about=name))
         elif (name, installed) == ("joserfc", None):
             # The check of the settings asks for it, if they name a login provider.
             continue
         elif installed is None:
-            problems.append(build_error_finding("packages", _MISSING, mended, about=name))
+            problems.append(
+                build_error_finding("packages", _MISSING_PACKAGE_MESSAGE, fix_command, about=name)
+            )
         elif pinned and installed != pinned:
             text = f"Version {installed} is installed, but Comity requires {pinned}."
-            problems.append(build_error_finding("packages", text, mended, about=name))
+            problems.append(build_error_finding("packages", text, fix_command, about=name))
     problem = check_cedar_version(_get_installed_version("cedarpy") or "none")
     if problem is not None:
-        problems.append(build_error_finding("packages", str(problem), mended, about="cedarpy"))
+        problems.append(build_error_finding("packages", str(problem), fix_command, about="cedarpy"))
     yield from problems
     if not problems:
         yield build_ok_finding(
@@ -120,10 +127,10 @@ def check_packages(_: DoctorContext) -> Iterator[DoctorFinding]:
 def _iter_required_packages() -> Iterator[tuple[str, str]]:
     """Yield the packages that a node needs, each with its pinned version, or an empty text if it has none."""
     for line in metadata.requires("comity") or ():
-        match = _PINNED.fullmatch(line.strip())
+        match = _REQUIREMENT_PATTERN.fullmatch(line.strip())
         if match is not None and match[3] in (None, "node"):
-            wanted = match[2].strip()
-            yield match[1], wanted.removeprefix("==") if wanted.startswith("==") else ""
+            specifier = match[2].strip()
+            yield match[1], specifier.removeprefix("==") if specifier.startswith("==") else ""
 
 
 def _get_installed_version(name: str) -> str | None:
@@ -133,16 +140,16 @@ def _get_installed_version(name: str) -> str | None:
         return None
 
 
-def check_environment_variables(examined: DoctorContext) -> list[DoctorFinding]:
+def check_environment_variables(context: DoctorContext) -> list[DoctorFinding]:
     """Warn of variables that change how the network library sends."""
-    yamux = {name: value for name, value in examined.environment.items() if name.startswith(YAMUX_PREFIX)}
-    strange = sorted(name for name, value in yamux.items() if YAMUX_MEASURED.get(name) != value)
-    if strange:
+    yamux = {name: value for name, value in context.environment.items() if name.startswith(YAMUX_PREFIX)}
+    untested = sorted(name for name, value in yamux.items() if YAMUX_TESTED_VALUES.get(name) != value)
+    if untested:
         text = (
             "These environment variables change how the node sends network traffic, with untested effects:"
-            f" {', '.join(strange)}"
+            f" {', '.join(untested)}"
         )
-        return [build_warning_finding("environment", text, f"unset {' '.join(strange)}")]
+        return [build_warning_finding("environment", text, f"unset {' '.join(untested)}")]
     text = (
         "The network tuning variables are set only to tested values."
         if yamux
@@ -151,9 +158,9 @@ def check_environment_variables(examined: DoctorContext) -> list[DoctorFinding]:
     return [build_ok_finding("environment", text)]
 
 
-def check_service_unit(examined: DoctorContext, units: Path = SYSTEM_UNITS) -> Iterator[DoctorFinding]:
+def check_service_unit(context: DoctorContext, units: Path = SYSTEM_UNITS) -> Iterator[DoctorFinding]:
     """Warn if systemd reads its unit from the node directory."""
-    for unit in find_linked_units(examined.home, units):
+    for unit in find_linked_units(context.home, units):
         text = (
             f"{unit} is a symlink into the node directory, so the node's user could edit the unit to gain"
             " root access. Review the file, then replace the symlink with a copy."
@@ -164,37 +171,39 @@ def check_service_unit(examined: DoctorContext, units: Path = SYSTEM_UNITS) -> I
         )
 
 
-def check_ports(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def check_ports(context: DoctorContext) -> Iterator[DoctorFinding]:
     """Check that the node has its ports, or could have them."""
-    if examined.config is None:
+    if context.config is None:
         yield build_skipped_finding("port", "Requires valid settings.")
         return
-    listen, dials_out = (
-        examined.config.listen,
+    listen, outbound_only_text = (
+        context.config.listen,
         "The node opens no port for other nodes and makes only outbound connections.",
     )
-    if examined.is_up and not examined.is_responding:
+    if context.is_up and not context.is_responding:
         yield build_skipped_finding("port", "The node is running but not responding.")
         return
-    if examined.is_responding:
-        listens = ", ".join(examined.answers["status"]["listens"]) or listen
-        yield build_ok_finding("port", f"The node is listening on {listens}." if listens else dials_out)
+    if context.is_responding:
+        listens = ", ".join(context.responses["status"]["listens"]) or listen
+        yield build_ok_finding(
+            "port", f"The node is listening on {listens}." if listens else outbound_only_text
+        )
         return
     _, _, host, _, number = (listen or "////0").split("/")
     problems = [*check_port_available("port", "`listen`", host, int(number))]
     optional = {
-        "`metrics_listen`": examined.config.metrics_listen,
-        "`listen` under [page]": examined.config.page_listen,
+        "`metrics_listen`": context.config.metrics_listen,
+        "`listen` under [page]": context.config.page_listen,
     }
     for key, address in optional.items():
         problems += check_port_available("port", key, *split_host_port(address)) if address else ()
     if problems:
         yield from problems
     elif number == "0":
-        changes = (
+        random_port_text = (
             "The port changes on every start, so this node must initiate connections to the other nodes."
         )
-        yield build_ok_finding("port", changes if listen else dials_out)
+        yield build_ok_finding("port", random_port_text if listen else outbound_only_text)
     else:
         yield build_ok_finding("port", f"{listen} is available.")
 
@@ -212,13 +221,13 @@ def check_port_available(
         yield build_error_finding(check, text, f"ss -ltnp 'sport = :{number}'", about)
 
 
-def check_disk_space(examined: DoctorContext) -> list[DoctorFinding]:
-    place = examined.store_path.parent if examined.store_path is not None else examined.home.path
+def check_disk_space(context: DoctorContext) -> list[DoctorFinding]:
+    folder = context.store_path.parent if context.store_path is not None else context.home.path
     try:
-        free = shutil.disk_usage(place).free
+        free = shutil.disk_usage(folder).free
     except OSError as exc:
         return [
-            build_error_finding("disk", f"{place}: {exc.strerror or exc}", f"df {quote_for_shell(place)}")
+            build_error_finding("disk", f"{folder}: {exc.strerror or exc}", f"df {quote_for_shell(folder)}")
         ]
     text = f"The disk that contains the store has {free // 1_048_576} MiB free."
     if free < FREE_BYTES_MIN:
@@ -226,20 +235,20 @@ def check_disk_space(examined: DoctorContext) -> list[DoctorFinding]:
             build_error_finding(
                 "disk",
                 f"{text} The node will stop if it can't write to the store.",
-                f"df {quote_for_shell(place)}",
+                f"df {quote_for_shell(folder)}",
             )
         ]
     if free < FREE_BYTES_WARN:
-        return [build_warning_finding("disk", text, f"df {quote_for_shell(place)}")]
+        return [build_warning_finding("disk", text, f"df {quote_for_shell(folder)}")]
     return [build_ok_finding("disk", text)]
 
 
-def check_store_file(examined: DoctorContext) -> list[DoctorFinding]:
+def check_store_file(context: DoctorContext) -> list[DoctorFinding]:
     """Check that the store's file is private, is a store, and has a schema that this release reads."""
-    path = examined.store_path
+    path = context.store_path
     if path is None:
         return [build_skipped_finding("store", "Requires valid settings.")]
-    if examined.is_responding or examined.is_up:
+    if context.is_responding or context.is_up:
         return [build_ok_finding("store", "The store is in use by the running node.")]
     if not path.exists():
         return [build_ok_finding("store", "The store will be created when the node first starts.")]
@@ -253,12 +262,12 @@ def check_store_file(examined: DoctorContext) -> list[DoctorFinding]:
 
 
 def _check_store_schema(path: Path) -> DoctorFinding:
-    from comity.node.store.tables import SCHEMA
+    from comity.node.store.tables import SCHEMA_VERSION
 
     log = path.with_name(f"{path.name}-wal")
-    unfinished = log.exists() and log.stat().st_size > 0
+    has_pending_wal = log.exists() and log.stat().st_size > 0
     try:
-        facts = _read_store_metadata(path)
+        store_metadata = _read_store_metadata(path)
     except sqlite3.Error as exc:
         problem = (
             f"Can't read {path} ({exc}). If you have a backup, restore it with `comity node restore` (see"
@@ -269,32 +278,38 @@ def _check_store_schema(path: Path) -> DoctorFinding:
         return build_error_finding(
             "store", problem, f"mv {quote_for_shell(path)} {quote_for_shell(f'{path}.damaged')}"
         )
-    if not facts and unfinished:
+    if not store_metadata and has_pending_wal:
         return build_skipped_finding(
             "store",
             "The store was not closed cleanly. The node will recover the pending writes when it next starts.",
         )
-    if not facts:
+    if not store_metadata:
         return build_error_finding(
             "store",
             f"{path} is not a Comity store.",
             f"mv {quote_for_shell(path)} {quote_for_shell(f'{path}.other')}",
         )
-    schema = str(facts.get("schema"))
-    if schema not in map(str, range(1, SCHEMA + 1)):
+    schema = str(store_metadata.get("schema"))
+    if schema not in map(str, range(1, SCHEMA_VERSION + 1)):
         problem = (
-            f"The store uses schema {schema}, but this version of Comity supports only schemas 1 to {SCHEMA}."
+            f"The store uses schema {schema},"
+            f" but this version of Comity supports only schemas 1 to {SCHEMA_VERSION}."
         )
         problem += " Install a newer version from Comity's source directory."
         return build_error_finding("store", problem, "pip install --upgrade '/path/to/comity[node]'")
-    ended = (
+    shutdown_text = (
         "was not closed cleanly and will be recovered when the node next starts"
-        if unfinished
+        if has_pending_wal
         else "was closed cleanly"
     )
-    older = "" if schema == str(SCHEMA) else f" The node will upgrade it to schema {SCHEMA} at startup."
+    upgrade_text = (
+        ""
+        if schema == str(SCHEMA_VERSION)
+        else f" The node will upgrade it to schema {SCHEMA_VERSION} at startup."
+    )
     return build_ok_finding(
-        "store", f"The store (schema {schema}, {path.stat().st_size // 1_024} KiB) {ended}.{older}"
+        "store",
+        f"The store (schema {schema}, {path.stat().st_size // 1_024} KiB) {shutdown_text}.{upgrade_text}",
     )
 
 

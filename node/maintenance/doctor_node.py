@@ -37,7 +37,7 @@ from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 TIMEOUT_S: Final = 10.0
 """A node that needs more seconds to report its state is too busy to be of use."""
-SLOW_S: Final = 2
+SLOW_RESPONSE_S: Final = 2
 """A node on the same machine answers within milliseconds."""
 UNWITNESSED_S_MAX: Final = HOUR_S
 """Witnesses cosign within two minutes. An hour leaves room for their maintenance. The shipped alert waits as long."""
@@ -47,63 +47,66 @@ _ROUTES: Final[dict[str, Callable[[NodeClient], Any]]] = {
     "waiting": NodeClient.list_waiting_intents,
     "owner_policies": NodeClient.list_owner_policies,
 }
-_DOWN: Final = "Requires a running node."
-_SILENT: Final = "The node is running but not responding."
+_NODE_REQUIRED_MESSAGE: Final = "Requires a running node."
+_NOT_RESPONDING_MESSAGE: Final = "The node is running but not responding."
 
 
-def _create_client(examined: DoctorContext) -> NodeClient:
-    home = examined.home
+def _create_client(context: DoctorContext) -> NodeClient:
+    home = context.home
     coalition = read_coalition_file(home.coalition).coalition if home.has_multiple_coalitions else None
     return NodeClient.from_directory(home.path, "reader", TIMEOUT_S).with_coalition((coalition or b"").hex())
 
 
-def check_node_responds(examined: DoctorContext) -> list[DoctorFinding]:
+def check_node_responds(context: DoctorContext) -> list[DoctorFinding]:
     """Check that the node answers on its socket, and keep its answers for other checks."""
-    examined.is_up = is_node_process_running(examined.home.path)
-    began = examined.clock.now()
+    context.is_up = is_node_process_running(context.home.path)
+    sent_at = context.clock.now()
     try:
-        client = _create_client(examined)
-        reported = client.get_status()
-        answered = examined.clock.now()
-        examined.asked = began, answered
+        client = _create_client(context)
+        initial_status = client.get_status()
+        received_at = context.clock.now()
+        context.status_request_times = sent_at, received_at
         # If an answer is missing, the checks that need the node are not tried.
-        examined.answers |= {"status": reported} | {name: ask(client) for name, ask in _ROUTES.items()}
+        context.responses |= {"status": initial_status} | {
+            name: fetch(client) for name, fetch in _ROUTES.items()
+        }
     except NodeStartingError as exc:
         return [build_warning_finding("node", exc.message, "comity node status --until quorum")]
     except NodeNotRunningError:
-        left = (
-            " (its stale socket will be removed at the next start)" if examined.home.socket.exists() else ""
+        stale_socket_text = (
+            " (its stale socket will be removed at the next start)" if context.home.socket.exists() else ""
         )
         text = (
-            f"The node is not running{left}. If it is managed as a service or container, start it that way."
+            f"The node is not running{stale_socket_text}. If it is managed as a service or container,"
+            " start it that way."
             " Otherwise, run:"
         )
-        return [build_warning_finding("node", text, examined.start_command)]
+        return [build_warning_finding("node", text, context.start_command)]
     except NodeError as exc:
-        examined.is_up = True
+        context.is_up = True
         return [build_error_finding("node", f"{exc.message} [{exc.code}]", f"comity cause {exc.code}")]
     except ConfigError as exc:
-        return [build_error_finding("node", exc, examined.start_command)]
-    status = examined.answers["status"]
-    if answered - began > SLOW_S:
-        what = (
-            f"The node took {answered - began} seconds to respond. Either the node or this machine is under"
+        return [build_error_finding("node", exc, context.start_command)]
+    status = context.responses["status"]
+    if received_at - sent_at > SLOW_RESPONSE_S:
+        message = (
+            f"The node took {received_at - sent_at} seconds to respond. Either the node or this machine is under"
             " heavy load."
         )
-        return [build_warning_finding("node", what, "uptime")]
+        return [build_warning_finding("node", message, "uptime")]
     if not status["governance_complete"]:
-        what = (
+        message = (
             "The node is running, but it can't vote until it has received the coalition's taxonomy and"
             " policies."
         )
-        return [build_warning_finding("node", what, "comity node status --until quorum")]
+        return [build_warning_finding("node", message, "comity node status --until quorum")]
     if (own_log := status.get("log")) and own_log["set_back"]:
         return [build_warning_finding("node", "The node is running but not voting.")]
     if not status["votes"]:
-        what = (
+        message = (
             "The node is running. It will start voting once it has caught up on the other members' records."
         )
-        return [build_warning_finding("node", what, "comity node status --until quorum")]
+        return [build_warning_finding("node", message, "comity node status --until quorum")]
     return [
         build_ok_finding(
             "node",
@@ -112,76 +115,76 @@ def check_node_responds(examined: DoctorContext) -> list[DoctorFinding]:
     ]
 
 
-def check_epoch(examined: DoctorContext) -> list[DoctorFinding]:
+def check_epoch(context: DoctorContext) -> list[DoctorFinding]:
     """Check that the coalition file has the epoch that the node decides by."""
-    file = examined.file
+    file = context.file
     if file is None or file.coalition is None:
         return [build_skipped_finding("epoch", "Requires an established coalition.")]
     newest = file.epochs[-1]
     number = len(file.epochs) - 1
-    if examined.is_responding:
-        status = examined.answers["status"]
-        held, held_id = int(status["epoch"]), str(examined.answers["coalition"]["epoch_id"])
+    if context.is_responding:
+        status = context.responses["status"]
+        node_epoch, node_epoch_id = int(status["epoch"]), str(context.responses["coalition"]["epoch_id"])
         if status["coalition"] != file.coalition.hex():
             return [
                 build_error_finding(
                     "epoch",
                     "The running node and the coalition file belong to different coalitions.",
-                    examined.join_command,
+                    context.join_command,
                 )
             ]
-    elif examined.is_up:
-        return [build_skipped_finding("epoch", _SILENT)]
+    elif context.is_up:
+        return [build_skipped_finding("epoch", _NOT_RESPONDING_MESSAGE)]
     else:
-        path = examined.store_path
+        path = context.store_path
         stored = read_latest_epoch(path, file.coalition) if path is not None and path.exists() else None
         if stored is None:
             return [build_skipped_finding("epoch", "The store contains no epoch yet, or can't be read.")]
-        held, held_id = stored[0], stored[1].hex()
-    if held == number and held_id != newest.id.hex():
+        node_epoch, node_epoch_id = stored[0], stored[1].hex()
+    if node_epoch == number and node_epoch_id != newest.id.hex():
         text = (
             f"The coalition file and the node have different versions of epoch {number}. One of them has"
             " been tampered with."
         )
         return [build_error_finding("epoch", text, "comity coalition show --full")]
-    if held < number:
+    if node_epoch < number:
         text = (
-            f"The coalition file is at epoch {number}, but the node is at epoch {held}. The node will load"
+            f"The coalition file is at epoch {number}, but the node is at epoch {node_epoch}. The node will load"
             " the newer epoch when it next starts."
         )
-        return [build_warning_finding("epoch", text, examined.start_command)]
-    if held > number:
+        return [build_warning_finding("epoch", text, context.start_command)]
+    if node_epoch > number:
         text = (
-            f"The node is at epoch {held}, but the coalition file is at epoch {number}. The node will update"
+            f"The node is at epoch {node_epoch}, but the coalition file is at epoch {number}. The node will update"
             " the file within a minute"
         )
-        command = "" if examined.is_responding else examined.start_command
+        command = "" if context.is_responding else context.start_command
         return [
             build_warning_finding(
-                "epoch", f"{text}." if examined.is_responding else f"{text} of starting.", command
+                "epoch", f"{text}." if context.is_responding else f"{text} of starting.", command
             )
         ]
     return [
         build_ok_finding(
             "epoch",
-            f"The coalition file and the {'node' if examined.is_responding else 'store'} are both at epoch {number}.",
+            f"The coalition file and the {'node' if context.is_responding else 'store'} are both at epoch {number}.",
         )
     ]
 
 
-def check_peers(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def check_peers(context: DoctorContext) -> Iterator[DoctorFinding]:
     """Say for each other member whether it is reachable, since when, and at which addresses it is dialled."""
-    if not examined.is_responding:
-        yield build_skipped_finding("peer", _DOWN)
+    if not context.is_responding:
+        yield build_skipped_finding("peer", _NODE_REQUIRED_MESSAGE)
         return
     addresses = {
         member["member"]: [address for node in member["nodes"] for address in node["addresses"]]
-        for member in examined.answers["coalition"]["members"]
+        for member in context.responses["coalition"]["members"]
     }
-    for member in examined.answers["status"]["members"]:
-        if "two_histories" in (proved := member["misbehaviour"]):
-            export = f"comity lineage export {proved['proofs'][0]['id'][:16]} --out proof.bundle"
-            yield build_warning_finding("peer", proved["two_histories"], export, about=member["member"])
+    for member in context.responses["status"]["members"]:
+        if "two_histories" in (misbehavior := member["misbehaviour"]):
+            export = f"comity lineage export {misbehavior['proofs'][0]['id'][:16]} --out proof.bundle"
+            yield build_warning_finding("peer", misbehavior["two_histories"], export, about=member["member"])
         if member["self"] and not member["problem"]:
             continue
         name, since = member["member"], member["since"]
@@ -190,68 +193,70 @@ def check_peers(examined: DoctorContext) -> Iterator[DoctorFinding]:
             yield build_warning_finding("peer", member["problem"], command, about=name)
             continue
         if member["connected"]:
-            through = f" through the relay {member['relay']}" if member.get("relay") else ""
-            yield build_ok_finding("peer", f"Reachable{through} since {format_utc_timestamp(since)}.", name)
+            relay_text = f" through the relay {member['relay']}" if member.get("relay") else ""
+            yield build_ok_finding(
+                "peer", f"Reachable{relay_text} since {format_utc_timestamp(since)}.", name
+            )
             continue
-        when = (
+        since_text = (
             f"Unreachable since {format_utc_timestamp(since)}."
             if since
             else "Unreachable since this node started."
         )
-        dialled = [] if member.get("dials_out") else addresses.get(name, [])
-        where = (
-            f" Its address is {', '.join(dialled)}."
-            if dialled
+        dial_addresses = [] if member.get("dials_out") else addresses.get(name, [])
+        address_text = (
+            f" Its address is {', '.join(dial_addresses)}."
+            if dial_addresses
             else " Its node makes only outbound connections."
         )
-        yield build_warning_finding("peer", when + where, "comity node status", about=name)
-    status = examined.answers["status"]
+        yield build_warning_finding("peer", since_text + address_text, "comity node status", about=name)
+    status = context.responses["status"]
     # If a decision needs every member anyway, a single relay adds no risk.
-    is_sound = status["reachable"] == status["quorum"] == len(status["members"]) and not status.get(
+    is_healthy = status["reachable"] == status["quorum"] == len(status["members"]) and not status.get(
         "cannot_meet"
     )
-    for sentence in status.get("meeting", ()):
+    for message in status.get("meeting", ()):
         yield (
-            build_ok_finding("peer", sentence)
-            if is_sound
-            else build_warning_finding("peer", sentence, "comity node status")
+            build_ok_finding("peer", message)
+            if is_healthy
+            else build_warning_finding("peer", message, "comity node status")
         )
 
 
-def check_quorum(examined: DoctorContext) -> list[DoctorFinding]:
+def check_quorum(context: DoctorContext) -> list[DoctorFinding]:
     """Check that enough members are reachable to decide something."""
-    if not examined.is_responding:
-        return [build_skipped_finding("quorum", _DOWN)]
-    status = examined.answers["status"]
-    counted = (
+    if not context.is_responding:
+        return [build_skipped_finding("quorum", _NODE_REQUIRED_MESSAGE)]
+    status = context.responses["status"]
+    count_text = (
         f"Reachable members: {status['reachable']} of {len(status['members'])}. Votes required for a"
         f" decision: {status['quorum']}."
     )
     if status["quorum_reachable"]:
-        return [build_ok_finding("quorum", counted)]
+        return [build_ok_finding("quorum", count_text)]
     if status.get("undecidable"):
-        apart = f"{counted} No decisions can be made: {status['undecidable']}"
-        return [build_error_finding("quorum", apart, "comity node status --until quorum")]
+        message = f"{count_text} No decisions can be made: {status['undecidable']}"
+        return [build_error_finding("quorum", message, "comity node status --until quorum")]
     if not any(member["self"] for member in status["members"]):
         return [
             build_skipped_finding(
                 "quorum", "This organization is not a member, so it doesn't take part in decisions."
             )
         ]
-    text = f"{counted} No decisions can be made"
+    text = f"{count_text} No decisions can be made"
     if status["reachable"] >= status["quorum"]:
         text += ", because some members' votes are not valid"
     return [build_error_finding("quorum", f"{text}.", "comity node status --until quorum")]
 
 
-def check_log_witnesses(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def check_log_witnesses(context: DoctorContext) -> Iterator[DoctorFinding]:
     """Check that the disk was not set back, and say how far the node's log is witnessed."""
-    log = examined.answers.get("status", {}).get("log")
-    path, key = examined.store_path, examined.keys.get(NODE_KEY)
+    log = context.responses.get("status", {}).get("log")
+    path, key = context.store_path, context.keys.get(NODE_KEY)
     if (
         log["set_back"]
         if log
-        else not examined.is_up and path and key and is_store_reverted(path, compute_key_id(key))
+        else not context.is_up and path and key and is_store_reverted(path, compute_key_id(key))
     ):
         text = (
             "The disk was reverted to an earlier state, or the store was modified. The node won't sign"
@@ -260,26 +265,27 @@ def check_log_witnesses(examined: DoctorContext) -> Iterator[DoctorFinding]:
         yield build_error_finding(
             "log",
             text,
-            f"stop the node, then run: {examined.renew_command}"
-            if examined.is_up
-            else examined.renew_command,
+            f"stop the node, then run: {context.renew_command}" if context.is_up else context.renew_command,
         )
         return
     if not log:
         yield build_skipped_finding(
-            "log", "The node did not report the status of its log." if examined.is_responding else _DOWN
+            "log",
+            "The node did not report the status of its log."
+            if context.is_responding
+            else _NODE_REQUIRED_MESSAGE,
         )
         return
     text = log["summary"]
     if not log["witnesses"]:
-        helps = (
+        advice = (
             "keep each audit report for use with `comity verify --after`, or add a witness under [witness]"
             " in node.toml"
         )
         yield build_ok_finding(
-            "log", f"{text.removesuffix('.')}. To be able to prove that no records were removed, {helps}."
+            "log", f"{text.removesuffix('.')}. To be able to prove that no records were removed, {advice}."
         )
-    elif 0 < log["unwitnessed_since"] < examined.clock.now() - UNWITNESSED_S_MAX:
+    elif 0 < log["unwitnessed_since"] < context.clock.now() - UNWITNESSED_S_MAX:
         yield build_warning_finding("log", text, "comity node status")
     else:
         yield build_ok_finding("log", text)
@@ -291,17 +297,17 @@ def check_log_witnesses(examined: DoctorContext) -> Iterator[DoctorFinding]:
             yield build_warning_finding("log", text, "comity node status --json", about=witness["witness"])
 
 
-def check_credentials(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def check_credentials(context: DoctorContext) -> Iterator[DoctorFinding]:
     """Warn of credentials with unknown classes, and of a missing one for automation. The health has their ends."""
-    if not examined.is_responding:
-        yield build_skipped_finding("credentials", _DOWN)
+    if not context.is_responding:
+        yield build_skipped_finding("credentials", _NODE_REQUIRED_MESSAGE)
         return
-    member = examined.answers["status"]["member"]
-    own = [row for row in examined.answers["credentials"] if row["member"] == member]
-    held = [row for row in own if row["state"] == "in force"]
+    member = context.responses["status"]["member"]
+    own = [row for row in context.responses["credentials"] if row["member"] == member]
+    active = [row for row in own if row["state"] == "in force"]
     # Only the newest credential of a subject, kind and realm is checked: it replaces the older ones.
     newest: dict[tuple[str, str, str], Any] = {}
-    for row in sorted(held, key=lambda row: row["not_after"]):
+    for row in sorted(active, key=lambda row: row["not_after"]):
         newest[row["subject"], row["subject_kind"], _get_credential_environment(row)] = row
     unknown = sorted({name for row in newest.values() for name in row["classes_unknown"]})
     if unknown:
@@ -314,14 +320,14 @@ def check_credentials(examined: DoctorContext) -> Iterator[DoctorFinding]:
     # (node/derived_state/automation_credentials.py).
     automation = [row for row in own if row["subject_kind"] == "automation"]
     for_production = [row for row in automation if _get_credential_environment(row) == PRODUCTION]
-    problems = examined.answers["status"].get("problems", ())
+    problems = context.responses["status"].get("problems", ())
     if any(problem["check"] == "credentials" and problem["verdict"] == "wrong" for problem in problems):
         return
-    if not any(row in held for row in for_production or automation):
-        where = " for production" if for_production else ""
+    if not any(row in active for row in for_production or automation):
+        environment_text = " for production" if for_production else ""
         command = "comity credential issue --kind automation --node-key --subject SUBJECT --class CLASS"
         text = (
-            f"There is no active automation credential{where}, so runs without a launch ticket can't get a"
+            f"There is no active automation credential{environment_text}, so runs without a launch ticket can't get a"
             " decision."
         )
         yield build_warning_finding("credentials", text, command)
@@ -335,14 +341,14 @@ def _get_credential_environment(credential: Any) -> str:
     return PRODUCTION if PRODUCTION in realms else realms[0]
 
 
-def check_owner_policy(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def check_owner_policy(context: DoctorContext) -> Iterator[DoctorFinding]:
     """Check that the organization's owner policy names existing data classes."""
-    if not examined.is_responding:
-        yield build_skipped_finding("owner_policy", _DOWN)
+    if not context.is_responding:
+        yield build_skipped_finding("owner_policy", _NODE_REQUIRED_MESSAGE)
         return
-    member = examined.answers["status"]["member"]
+    member = context.responses["status"]["member"]
     publish = "comity owner-policy publish --consent CONSENT"
-    own = next((row for row in examined.answers["owner_policies"] if row["member"] == member), None)
+    own = next((row for row in context.responses["owner_policies"] if row["member"] == member), None)
     if own is None:
         yield build_ok_finding(
             "owner_policy",
@@ -360,30 +366,28 @@ def check_owner_policy(examined: DoctorContext) -> Iterator[DoctorFinding]:
         yield build_ok_finding("owner_policy", "All data classes listed in the owner policy exist.")
 
 
-def check_expiring_items(examined: DoctorContext) -> list[DoctorFinding]:
+def check_expiring_items(context: DoctorContext) -> list[DoctorFinding]:
     """The node's health replaces this finding if an offer, a waiver, an agreement or a code review ends."""
     return [
         build_ok_finding("ends", "No offers, waivers, agreements, or code reviews are due for renewal.")
-        if examined.is_responding
-        else build_skipped_finding("ends", _DOWN)
+        if context.is_responding
+        else build_skipped_finding("ends", _NODE_REQUIRED_MESSAGE)
     ]
 
 
-def check_assets_under_old_policy(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def check_assets_under_old_policy(context: DoctorContext) -> Iterator[DoctorFinding]:
     """Name the assets that were made or copied under an earlier policy, and that the present one does not allow."""
-    if not examined.is_responding or examined.file is None:
+    if not context.is_responding or context.file is None:
         return
-    wanted = decode_epoch(examined.file.epochs[-1]).policies
+    policy_digests = decode_epoch(context.file.epochs[-1]).policies
     bodies = {
-        sha256(r.body_bytes): r.body_bytes
-        for r in examined.file.get_records_by_kind("policy")
-        if r.body_bytes
+        sha256(r.body_bytes): r.body_bytes for r in context.file.get_records_by_kind("policy") if r.body_bytes
     }
     draft = DraftPolicies(
-        [base64.b64encode(bodies[digest]).decode() for digest in wanted if digest in bodies]
+        [base64.b64encode(bodies[digest]).decode() for digest in policy_digests if digest in bodies]
     )
     try:
-        client = _create_client(examined)
+        client = _create_client(context)
         # No decision is that new, so none is judged again.
         versions = client.reevaluate_decisions(DecisionTrialRequest(draft, INT_MAX)).outdated
     except (NodeError, ConfigError) as exc:
@@ -400,8 +404,8 @@ def check_assets_under_old_policy(examined: DoctorContext) -> Iterator[DoctorFin
             )
             name = quote_for_shell(AssetName.from_id(version.asset).path)
             command = f"dagster asset materialize -f definitions.py --select {name}"
-            made_by = command if version.orchestrator == "dagster" else ""
-            yield build_warning_finding("policies", text, made_by, about=version.asset)
+            fix_command = command if version.orchestrator == "dagster" else ""
+            yield build_warning_finding("policies", text, fix_command, about=version.asset)
         if version.members:
             text = (
                 f"{', '.join(version.members)} can read a copy of this asset, which the active policy"
@@ -410,33 +414,33 @@ def check_assets_under_old_policy(examined: DoctorContext) -> Iterator[DoctorFin
             yield build_warning_finding("published", f"{text} Delete the copy.", about=version.asset)
 
 
-def check_exports(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def check_exports(context: DoctorContext) -> Iterator[DoctorFinding]:
     """Name the closed exports with undecided columns, and the assets with personal columns that nothing reads."""
-    if not examined.is_responding:
-        yield build_skipped_finding("exports", _DOWN)
+    if not context.is_responding:
+        yield build_skipped_finding("exports", _NODE_REQUIRED_MESSAGE)
         return
     try:
-        listed = _create_client(examined).list_exports()
+        export_listing = _create_client(context).list_exports()
     except NodeError as exc:
         yield build_skipped_finding("exports", f"Can't list the exports: {exc}")
         return
-    review = f"{listed.review} --home {examined.home.quoted_path}"
-    closed = (export for export in listed.exports if export.kind != "open")
+    review = f"{export_listing.review} --home {context.home.quoted_path}"
+    closed = (export for export in export_listing.exports if export.kind != "open")
     if undecided := [export.asset for export in closed if export.is_undecided]:
         yield build_warning_finding(
             "exports", f"These exports have undecided columns: {_format_asset_names(undecided)}", review
         )
-    if listed.unclassified:
+    if export_listing.unclassified:
         yield build_warning_finding(
             "exports",
-            f"These unclassified assets may be exports: {_format_asset_names(listed.unclassified)}",
+            f"These unclassified assets may be exports: {_format_asset_names(export_listing.unclassified)}",
             review,
         )
-    if listed.unread:
+    if export_listing.unread:
         # Most of these are reports for the organization itself.
         text = (
             "These assets contain personal columns and are not read by any governed step:"
-            f" {_format_asset_names(listed.unread)}"
+            f" {_format_asset_names(export_listing.unread)}"
         )
         yield build_ok_finding(
             "exports",

@@ -16,7 +16,7 @@ from comity.attestation.authority.epochs import compute_quorum_size
 from comity.attestation.authority.signing import compute_key_id
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.node.client.audit_mode_file import read_audit_mode_patterns
-from comity.node.client.expiry_schemas import RENEWAL_S
+from comity.node.client.expiry_schemas import RENEWAL_WINDOW_S
 from comity.node.client.key_transport import import_crypto_module
 from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER
 from comity.node.clock import DAY_S
@@ -63,84 +63,102 @@ NOTE_BYTES_MAX: Final = 65_536
 """A note names one asset, two paths and the data classes."""
 
 
-def check_directory_access(examined: DoctorContext) -> list[DoctorFinding]:
+def check_directory_access(context: DoctorContext) -> list[DoctorFinding]:
     """Check that the home exists, and that only this user may look into it."""
-    place = examined.home
-    if not place.path.is_dir() or (os.access(place.path, os.R_OK | os.X_OK) and place.is_unused()):
+    node_directory = context.home
+    if not node_directory.path.is_dir() or (
+        os.access(node_directory.path, os.R_OK | os.X_OK) and node_directory.is_unused()
+    ):
         text = (
-            f"There is no node directory at {place.path}. If your node directory is elsewhere, specify it"
+            f"There is no node directory at {node_directory.path}. If your node directory is elsewhere, specify it"
             " with --home. If it was lost, restore it from a backup. Run the following command only to"
             " create a new node:"
         )
-        return [build_error_finding("home", text, f"comity node init --member DOMAIN {place.quoted_path}")]
-    if not os.access(place.path, os.R_OK | os.X_OK):
-        owner = f"#{place.path.stat().st_uid}"
+        return [
+            build_error_finding(
+                "home", text, f"comity node init --member DOMAIN {node_directory.quoted_path}"
+            )
+        ]
+    if not os.access(node_directory.path, os.R_OK | os.X_OK):
+        owner = f"#{node_directory.path.stat().st_uid}"
         text = (
-            f"The current user can't read {place.path}. Run both the node and this command as the"
+            f"The current user can't read {node_directory.path}. Run both the node and this command as the"
             f" directory's owner (user {owner})."
         )
         return [
             build_error_finding(
-                "home", text, f"sudo -u '{owner}' comity node doctor --home {place.quoted_path}"
+                "home", text, f"sudo -u '{owner}' comity node doctor --home {node_directory.quoted_path}"
             )
         ]
-    examined.entered = True
+    context.is_home_readable = True
     try:
-        place.require_private()
+        node_directory.require_private()
     except ConfigError as exc:
-        restored = f"comity node restore BACKUP {place.quoted_path} --organization-key FILE"
-        mended = (
-            f"chmod -R go= {place.quoted_path}" if isinstance(exc, InsecurePermissionsError) else restored
+        restore_command = f"comity node restore BACKUP {node_directory.quoted_path} --organization-key FILE"
+        fix_command = (
+            f"chmod -R go= {node_directory.quoted_path}"
+            if isinstance(exc, InsecurePermissionsError)
+            else restore_command
         )
-        if not place.tokens.exists():
-            mended = f"mkdir -m 700 {quote_for_shell(place.tokens)}"
-        return [build_error_finding("home", exc, mended)]
-    return [build_ok_finding("home", f"{place.path} is accessible only to its owner.")]
+        if not node_directory.tokens.exists():
+            fix_command = f"mkdir -m 700 {quote_for_shell(node_directory.tokens)}"
+        return [build_error_finding("home", exc, fix_command)]
+    return [build_ok_finding("home", f"{node_directory.path} is accessible only to its owner.")]
 
 
-def check_settings(examined: DoctorContext) -> list[DoctorFinding]:
+def check_settings(context: DoctorContext) -> list[DoctorFinding]:
     try:
-        examined.config = config = read_config(examined.home.config)
+        context.config = config = read_config(context.home.config)
     except ConfigError as exc:
         return [
-            build_error_finding("settings", exc, f"comity config check --home {examined.home.quoted_path}")
+            build_error_finding("settings", exc, f"comity config check --home {context.home.quoted_path}")
         ]
     text = (
-        f"{examined.home.config.name} is valid (node: {config.node}, listen address:"
+        f"{context.home.config.name} is valid (node: {config.node}, listen address:"
         f" {config.listen or 'none'})."
     )
     return [build_ok_finding("settings", text)]
 
 
-def check_keys(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def check_keys(context: DoctorContext) -> Iterator[DoctorFinding]:
     """Check that the keys of a running node exist, are private, and match their public files."""
     problems: list[DoctorFinding] = []
-    for name in (NODE_KEY, TRANSPORT_KEY, *(kept.stem for kept in examined.home.list_ballot_key_paths())):
-        path = examined.home.get_key_path(name)
+    for name in (
+        NODE_KEY,
+        TRANSPORT_KEY,
+        *(key_path.stem for key_path in context.home.list_ballot_key_paths()),
+    ):
+        path = context.home.get_key_path(name)
         try:
-            examined.keys[name] = load_key(path).public_key
+            context.keys[name] = load_key(path).public_key
         except ConfigError as exc:
-            cure = f"comity key lost node --home {examined.home.quoted_path} --organization-key FILE"
+            recovery_command = (
+                f"comity key lost node --home {context.home.quoted_path} --organization-key FILE"
+            )
             if name.startswith(BALLOT_KEY):
-                cure = f"mv {quote_for_shell(path)} {quote_for_shell(path.with_suffix('.damaged'))}"
-            mended = (
-                f"chmod 600 {quote_for_shell(path)}" if isinstance(exc, InsecurePermissionsError) else cure
+                recovery_command = (
+                    f"mv {quote_for_shell(path)} {quote_for_shell(path.with_suffix('.damaged'))}"
+                )
+            fix_command = (
+                f"chmod 600 {quote_for_shell(path)}"
+                if isinstance(exc, InsecurePermissionsError)
+                else recovery_command
             )
             if path.exists() and not os.access(path, os.R_OK):
                 # A command that ran as another user, such as root, has written it.
-                mended = f"sudo chown --reference {examined.home.quoted_path} {quote_for_shell(path)}"
-            problems.append(build_error_finding("keys", exc, mended, about=name))
+                fix_command = f"sudo chown --reference {context.home.quoted_path} {quote_for_shell(path)}"
+            problems.append(build_error_finding("keys", exc, fix_command, about=name))
     yield from problems
     if not problems:
         yield build_ok_finding("keys", "The node key and the transport key are present and private.")
 
 
-def check_organization_key(examined: DoctorContext) -> list[DoctorFinding]:
+def check_organization_key(context: DoctorContext) -> list[DoctorFinding]:
     """Warn if the organization's key is in the home without encryption. A running node never needs it."""
-    path = examined.home.get_key_path(ORGANIZATION_KEY)
+    path = context.home.get_key_path(ORGANIZATION_KEY)
     if not path.exists():
-        return [_check_saved_key_address(examined.home)]
-    if has_dropped_key(examined.home):
+        return [_check_saved_key_address(context.home)]
+    if has_dropped_key(context.home):
         text = (
             "The node directory still contains an organization key that has been removed from all of your"
             " coalitions."
@@ -166,7 +184,7 @@ def check_organization_key(examined: DoctorContext) -> list[DoctorFinding]:
 
 def _check_saved_key_address(home: NodeDirectory) -> DoctorFinding:
     """Check the address of the organization's key, if there is one. The device is not touched."""
-    cure = f"comity key show ADDRESS --remember --home {home.quoted_path}"
+    recovery_command = f"comity key show ADDRESS --remember --home {home.quoted_path}"
     try:
         entry = (
             load_remembered_devices(home).get(read_card(home.card).organization_key)
@@ -174,7 +192,7 @@ def _check_saved_key_address(home: NodeDirectory) -> DoctorFinding:
             else None
         )
     except ConfigError as exc:
-        return build_warning_finding("organization_key", str(exc), cure)
+        return build_warning_finding("organization_key", str(exc), recovery_command)
     if entry is None:
         return build_ok_finding(
             "organization_key",
@@ -192,18 +210,18 @@ def _check_saved_key_address(home: NodeDirectory) -> DoctorFinding:
     return build_ok_finding("organization_key", text)
 
 
-def check_tokens(examined: DoctorContext) -> list[DoctorFinding]:
+def check_tokens(context: DoctorContext) -> list[DoctorFinding]:
     """Check that the tokens of the local API, and the secrets that the settings name, exist and are private."""
     try:
-        read_tokens(examined.home)
+        read_tokens(context.home)
     except ConfigError as exc:
-        mended = (
-            f"chmod -R go= {quote_for_shell(examined.home.tokens)}"
+        fix_command = (
+            f"chmod -R go= {quote_for_shell(context.home.tokens)}"
             if isinstance(exc, InsecurePermissionsError)
-            else examined.start_command
+            else context.start_command
         )
-        return [build_error_finding("tokens", exc, mended)]
-    config, folder = examined.config, examined.home.path
+        return [build_error_finding("tokens", exc, fix_command)]
+    config, folder = context.config, context.home.path
     try:
         if config is not None:
             read_secret(folder, config.notify_secret_file)
@@ -217,27 +235,27 @@ def check_tokens(examined: DoctorContext) -> list[DoctorFinding]:
     return [build_ok_finding("tokens", "Each role has an API token.")]
 
 
-def check_card(examined: DoctorContext) -> list[DoctorFinding]:
+def check_card(context: DoctorContext) -> list[DoctorFinding]:
     """Check that the card, which others get, has the same names and keys as the home."""
-    restore = f"tar xf BACKUP -C {examined.home.quoted_path} card.toml"
+    restore_command = f"tar xf BACKUP -C {context.home.quoted_path} card.toml"
     try:
-        on_card = read_card(examined.home.card)
+        on_card = read_card(context.home.card)
     except ConfigError as exc:
-        return [build_error_finding("card", exc, restore)]
-    config = examined.config
-    differs: list[str] = []
+        return [build_error_finding("card", exc, restore_command)]
+    config = context.config
+    mismatches: list[str] = []
     # An interrupted renewal goes on. No backup has the node's key.
-    mended = examined.renew_command
-    if NODE_KEY in examined.keys and on_card.node_key != examined.keys[NODE_KEY]:
-        differs.append("The node key on the card doesn't match the one in keys/.")
-    if TRANSPORT_KEY in examined.keys and on_card.transport_key != examined.keys[TRANSPORT_KEY].value:
-        differs.append("The transport key on the card doesn't match the one in keys/.")
-        mended = f"rm {quote_for_shell(examined.home.get_key_path(TRANSPORT_KEY))} && {mended}"
+    fix_command = context.renew_command
+    if NODE_KEY in context.keys and on_card.node_key != context.keys[NODE_KEY]:
+        mismatches.append("The node key on the card doesn't match the one in keys/.")
+    if TRANSPORT_KEY in context.keys and on_card.transport_key != context.keys[TRANSPORT_KEY].value:
+        mismatches.append("The transport key on the card doesn't match the one in keys/.")
+        fix_command = f"rm {quote_for_shell(context.home.get_key_path(TRANSPORT_KEY))} && {fix_command}"
     if config is not None and (on_card.member, on_card.node) != (config.member, config.node):
-        differs.append(f"The card is for {on_card.node}, but node.toml is for {config.node}.")
-        mended = restore
-    if differs:
-        return [build_error_finding("card", " ".join(differs), mended)]
+        mismatches.append(f"The card is for {on_card.node}, but node.toml is for {config.node}.")
+        fix_command = restore_command
+    if mismatches:
+        return [build_error_finding("card", " ".join(mismatches), fix_command)]
     if not on_card.addresses:
         return [
             build_ok_finding(
@@ -252,46 +270,46 @@ def check_card(examined: DoctorContext) -> list[DoctorFinding]:
 # The coalition
 
 
-def check_coalition_file(examined: DoctorContext) -> list[DoctorFinding]:
+def check_coalition_file(context: DoctorContext) -> list[DoctorFinding]:
     """Check that the coalition file exists, that its coalition is founded, and that every record in it verifies."""
-    path = examined.home.coalition
+    path = context.home.coalition
     if not path.exists():
         text = (
             f"{path} is missing."
-            if examined.home.has_multiple_coalitions
+            if context.home.has_multiple_coalitions
             else "The node doesn't belong to any coalition yet."
         )
-        return [build_error_finding("coalition", text, examined.join_command)]
+        return [build_error_finding("coalition", text, context.join_command)]
     try:
         file = read_coalition_file(path)
-        _, standing = verify_coalition_file(file)
+        _, status = verify_coalition_file(file)
     except ConfigError as exc:
-        return [build_error_finding("coalition", exc, examined.join_command)]
+        return [build_error_finding("coalition", exc, context.join_command)]
     if not file.epochs:
         text = (
-            f"The first epoch of {file.name} is still missing signatures from {', '.join(standing.unsigned)}."
+            f"The first epoch of {file.name} is still missing signatures from {', '.join(status.unsigned)}."
         )
         return [
             build_error_finding(
-                "coalition", text, f"comity coalition sign FILE --home {examined.home.quoted_path}"
+                "coalition", text, f"comity coalition sign FILE --home {context.home.quoted_path}"
             )
         ]
-    examined.file, examined.epoch = file, standing.epoch
+    context.file, context.epoch = file, status.epoch
     newest = len(file.epochs) - 1
-    if standing.missing:
-        text = f"The coalition file for {file.name} is missing {', '.join(standing.missing)}."
-        return [build_warning_finding("coalition", text, examined.join_command)]
-    drafted = f" Epoch {newest + 1} is awaiting signatures." if file.draft is not None else ""
+    if status.missing:
+        text = f"The coalition file for {file.name} is missing {', '.join(status.missing)}."
+        return [build_warning_finding("coalition", text, context.join_command)]
+    draft_text = f" Epoch {newest + 1} is awaiting signatures." if file.draft is not None else ""
     return [
         build_ok_finding(
-            "coalition", f"{file.name} is at epoch {newest}, and all records passed verification.{drafted}"
+            "coalition", f"{file.name} is at epoch {newest}, and all records passed verification.{draft_text}"
         )
     ]
 
 
-def check_membership(examined: DoctorContext) -> list[DoctorFinding]:
+def check_membership(context: DoctorContext) -> list[DoctorFinding]:
     """Check that the newest epoch lists the organization with the key on its card."""
-    file, config = examined.file, examined.config
+    file, config = context.file, context.config
     if file is None or config is None:
         return [build_skipped_finding("membership", "Requires valid settings and an established coalition.")]
     body = decode_epoch(file.epochs[-1])
@@ -303,19 +321,19 @@ def check_membership(examined: DoctorContext) -> list[DoctorFinding]:
         )
         return [build_error_finding("membership", text, "comity coalition admit CARD --out FILE")]
     try:
-        key = read_card(examined.home.card).organization_key
+        key = read_card(context.home.card).organization_key
     except ConfigError:
         return [build_skipped_finding("membership", "Requires a valid card.")]
     if key not in member.keys:
         text = "The coalition doesn't list the organization key that is on this node's card."
-        return [build_error_finding("membership", text, examined.renew_command)]
-    if _lacks_ballot_key(examined, file, config):
+        return [build_error_finding("membership", text, context.renew_command)]
+    if _lacks_ballot_key(context, file, config):
         text = (
             f"No node of {config.member} can take part in ballots, because the epoch lists a key that this"
             " node no longer has, and this node's certificate predates the epoch. Renew the certificate, then"
             " restart the node."
         )
-        return [build_warning_finding("membership", text, examined.renew_command)]
+        return [build_warning_finding("membership", text, context.renew_command)]
     # An epoch names a quorum only if it is higher than the quorum for that number of members.
     votes = max(body.quorum, compute_quorum_size(len(body.members)))
     text = (
@@ -325,62 +343,62 @@ def check_membership(examined: DoctorContext) -> list[DoctorFinding]:
     return [build_ok_finding("membership", text)]
 
 
-def _lacks_ballot_key(examined: DoctorContext, file: CoalitionFile, config: Config) -> bool:
+def _lacks_ballot_key(context: DoctorContext, file: CoalitionFile, config: Config) -> bool:
     """Whether no node of the organization has a key that speaks for it in ballots."""
-    epoch, member = examined.epoch, config.member
-    named = get_ballot_key(decode_epoch(file.epochs[-1]), member)
-    own = examined.keys.get(NODE_KEY)
+    epoch, member = context.epoch, config.member
+    listed_key = get_ballot_key(decode_epoch(file.epochs[-1]), member)
+    node_key = context.keys.get(NODE_KEY)
     known = {node.key for entry in file.members if entry.id == member for node in entry.nodes}
-    known |= {key for name, key in examined.keys.items() if name.startswith(BALLOT_KEY)}
-    if epoch is None or own is None or named in {None, own, *known}:
+    known |= {key for name, key in context.keys.items() if name.startswith(BALLOT_KEY)}
+    if epoch is None or node_key is None or listed_key in {None, node_key, *known}:
         return False
-    record = find_node_certificate(file.get_records_by_kind("node_certificate"), config.node, own)
-    return record is None or not epoch.can_sign_ballot(member, compute_key_id(own), record.header.key, record)
+    record = find_node_certificate(file.get_records_by_kind("node_certificate"), config.node, node_key)
+    return record is None or not epoch.can_sign_ballot(
+        member, compute_key_id(node_key), record.header.key, record
+    )
 
 
-def check_certificate(examined: DoctorContext) -> list[DoctorFinding]:
+def check_certificate(context: DoctorContext) -> list[DoctorFinding]:
     """Check that the node's certificate is for its keys, is in force, and does not end soon."""
-    file, config = examined.file, examined.config
-    if file is None or config is None or not {NODE_KEY, TRANSPORT_KEY} <= examined.keys.keys():
+    file, config = context.file, context.config
+    if file is None or config is None or not {NODE_KEY, TRANSPORT_KEY} <= context.keys.keys():
         return [
             build_skipped_finding(
                 "certificate", "Requires valid settings, valid keys, and an established coalition."
             )
         ]
-    is_known = examined.home.get_key_path(ORGANIZATION_KEY).exists() or examined.home.devices.exists()
+    is_known = context.home.get_key_path(ORGANIZATION_KEY).exists() or context.home.devices.exists()
     key = "" if is_known else " --organization-key FILE"
-    sign = f"comity coalition sign --home {examined.home.quoted_path}{key}"
-    renew = f"comity renew --home {examined.home.quoted_path}{key}"
+    sign_command = f"comity coalition sign --home {context.home.quoted_path}{key}"
+    renew_command = f"comity renew --home {context.home.quoted_path}{key}"
     try:
-        record = find_node_certificate(
-            file.records, config.node, examined.keys[NODE_KEY], examined.clock.now()
-        )
+        record = find_node_certificate(file.records, config.node, context.keys[NODE_KEY], context.clock.now())
         body = decode_body(record, NodeCertificate) if record is not None else None
     except DecodeError as exc:
-        return [build_error_finding("certificate", exc, sign)]
+        return [build_error_finding("certificate", exc, sign_command)]
     if record is None or body is None:
         return [
             build_error_finding(
                 "certificate",
                 f"There is no certificate for {config.node} that matches this node's key.",
-                sign,
+                sign_command,
             )
         ]
-    now = examined.clock.now()
-    left = (body.not_after - now) // DAY_S
+    now = context.clock.now()
+    days_left = (body.not_after - now) // DAY_S
     keys = file.get_member_keys(config.member)
     if keys and record.header.key not in map(compute_key_id, keys):
         text = (
             "The organization key that signed the node's certificate has been removed, so this node's votes"
             " are ignored."
         )
-        return [build_error_finding("certificate", text, examined.renew_command)]
-    if body.transport_key != examined.keys[TRANSPORT_KEY].value:
+        return [build_error_finding("certificate", text, context.renew_command)]
+    if body.transport_key != context.keys[TRANSPORT_KEY].value:
         return [
             build_error_finding(
                 "certificate",
                 "The certificate was issued for a different transport key than the one in keys/.",
-                sign,
+                sign_command,
             )
         ]
     if not body.not_before <= now < body.not_after:
@@ -389,10 +407,10 @@ def check_certificate(examined: DoctorContext) -> list[DoctorFinding]:
             f" {format_utc_timestamp(body.not_after)}, but the"
             f" current time is {format_utc_timestamp(now)}."
         )
-        return [build_error_finding("certificate", text, renew)]
-    if body.not_after - now <= min(RENEWAL_S, (body.not_after - body.not_before) // 2):
-        text = f"The certificate expires on {format_utc_timestamp(body.not_after)} (days remaining: {left})."
-        return [build_warning_finding("certificate", text, renew)]
+        return [build_error_finding("certificate", text, renew_command)]
+    if body.not_after - now <= min(RENEWAL_WINDOW_S, (body.not_after - body.not_before) // 2):
+        text = f"The certificate expires on {format_utc_timestamp(body.not_after)} (days remaining: {days_left})."
+        return [build_warning_finding("certificate", text, renew_command)]
     return [
         build_ok_finding(
             "certificate",
@@ -401,11 +419,11 @@ def check_certificate(examined: DoctorContext) -> list[DoctorFinding]:
     ]
 
 
-def check_evaluation_engine(examined: DoctorContext) -> list[DoctorFinding]:
+def check_evaluation_engine(context: DoctorContext) -> list[DoctorFinding]:
     """Check that the epoch accepts an engine of this release."""
-    if examined.file is None:
+    if context.file is None:
         return [build_skipped_finding("engine", "Requires an established coalition.")]
-    accepted = decode_epoch(examined.file.epochs[-1]).engines
+    accepted = decode_epoch(context.file.epochs[-1]).engines
     if any(digest in ENGINES for digest in accepted):
         text = (
             f"The node uses evaluation engine {select_engine(accepted, ENGINES)[0].hex()[:16]}, which the"
@@ -421,57 +439,60 @@ def check_evaluation_engine(examined: DoctorContext) -> list[DoctorFinding]:
     return [build_error_finding("engine", problem, "pip install '/path/to/comity[node]'")]
 
 
-def check_policies(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def check_policies(context: DoctorContext) -> Iterator[DoctorFinding]:
     """Check that policies in force name only members as observers, have no entries that never apply, and can seal."""
-    if examined.file is None:
+    if context.file is None:
         yield build_skipped_finding("policies", "Requires an established coalition.")
         return
-    newest = examined.file.epochs[-1]
-    names = examined.file.current_members
+    newest = context.file.epochs[-1]
+    names = context.file.current_members
     try:
-        held = get_epoch_policies(examined.file, newest)
-        doubts = [
-            f"{doubt['file']}: {doubt['message']}" for doubt in check_epoch_policies(examined.file, newest)
+        active_policies = get_epoch_policies(context.file, newest)
+        warnings = [
+            f"{epoch_warning['file']}: {epoch_warning['message']}"
+            for epoch_warning in check_epoch_policies(context.file, newest)
         ]
     except (ConfigError, DecodeError) as exc:
         yield build_error_finding("policies", exc, "comity coalition show --full")
         return
-    doubts += [
+    warnings += [
         f"policy {name}: the observer {observer} is not a member"
-        for name, policy in held.items()
+        for name, policy in active_policies.items()
         for observer in policy.observers
         if observer not in names
     ]
-    if doubts:
-        yield build_warning_finding("policies", "; ".join(doubts), "comity policy publish POLICY --out FILE")
+    if warnings:
+        yield build_warning_finding(
+            "policies", "; ".join(warnings), "comity policy publish POLICY --out FILE"
+        )
     else:
         yield build_ok_finding(
             "policies",
-            f"Active policies: {len(held)}. They refer only to existing members, and every entry can match.",
+            f"Active policies: {len(active_policies)}. They refer only to existing members, and every entry can match.",
         )
-    if any(policy.sealed for policy in held.values()):
+    if any(policy.sealed for policy in active_policies.values()):
         try:
             import_crypto_module()
-            build_sealing_backup_files(examined.home, renew=False)
-            read_current_sealing_secret(examined.home)
+            build_sealing_backup_files(context.home, renew=False)
+            read_current_sealing_secret(context.home)
         except ConfigError as exc:
             yield build_warning_finding(
                 "policies", f"A policy requires sealing, but this node can't seal data: {exc}", about="sealed"
             )
 
 
-def check_unpublished_policy(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def check_unpublished_policy(context: DoctorContext) -> Iterator[DoctorFinding]:
     """Warn if the policy in the current folder's project differs from the organization's own policy in force."""
     path = Path(RULES_FOLDER, POLICY_FILE)
-    if examined.file is None or len(examined.file.current_members) > 1 or not path.is_file():
+    if context.file is None or len(context.file.current_members) > 1 or not path.is_file():
         return
     try:
-        held = get_epoch_policies(examined.file, examined.file.epochs[-1])
+        active_policies = get_epoch_policies(context.file, context.file.epochs[-1])
         edited = read_policy(path).policy
     except (ConfigError, DecodeError) as exc:
         yield build_warning_finding("policies", str(exc), f"comity policy lint {path}")
         return
-    if not any(map(edited.is_same_as, held.values())):
+    if not any(map(edited.is_same_as, active_policies.values())):
         text = (
             f"{path} or its rules file differs from the active policy. Edits take effect only after you"
             " publish them."
@@ -479,19 +500,21 @@ def check_unpublished_policy(examined: DoctorContext) -> Iterator[DoctorFinding]
         yield build_warning_finding("policies", text, "comity policy publish")
 
 
-def check_audit_mode(examined: DoctorContext) -> list[DoctorFinding]:
+def check_audit_mode(context: DoctorContext) -> list[DoctorFinding]:
     """Name the assets for which no policy is enforced, in case somebody has forgotten them."""
     try:
-        observed = read_audit_mode_patterns(examined.home.path)
+        audit_mode = read_audit_mode_patterns(context.home.path)
     except ConfigError as exc:
-        return [build_error_finding("observation", exc, f"rm {quote_for_shell(examined.home.observed)}")]
-    if observed.patterns:
-        text = f"Audit mode is on for {observed.describe()}, so policies are not enforced for those assets."
+        return [
+            build_error_finding("observation", exc, f"rm {quote_for_shell(context.home.audit_mode_file)}")
+        ]
+    if audit_mode.patterns:
+        text = f"Audit mode is on for {audit_mode.describe()}, so policies are not enforced for those assets."
         return [build_warning_finding("observation", text, "comity audit-mode report")]
     return [build_ok_finding("observation", "Audit mode is off, so policies are enforced for all assets.")]
 
 
-CHECKS_OF_FILES: Final = (
+FILE_CHECKS: Final = (
     check_settings,
     check_keys,
     check_organization_key,
@@ -499,7 +522,7 @@ CHECKS_OF_FILES: Final = (
     check_card,
     check_audit_mode,
 )
-CHECKS_OF_COALITION: Final = (
+COALITION_CHECKS: Final = (
     check_coalition_file,
     check_membership,
     check_certificate,
@@ -509,10 +532,10 @@ CHECKS_OF_COALITION: Final = (
 )
 
 
-def check_wildcard_publishing(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def check_wildcard_publishing(context: DoctorContext) -> Iterator[DoctorFinding]:
     """Warn of assets that partners can read only because a wildcard in `publish` matches them."""
     has_warned = False
-    for path in sorted(examined.home.given_away.glob("*.json")):
+    for path in sorted(context.home.wildcard_copies.glob("*.json")):
         try:
             note = msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=WildcardCopy)
         except (ConfigError, msgspec.DecodeError) as exc:

@@ -23,15 +23,15 @@ from comity.node.os_utils.outgoing_http import build_http_route
 from comity.protocol.errors import ConfigError
 
 TIMEOUT_S: Final = 5.0
-ANSWER_BYTES_MAX: Final = 4_096
+RESPONSE_BYTES_MAX: Final = 4_096
 """Bytes of an answer that are read. The page's refusals have a few hundred."""
-_PATH: Final = "/api/people"
+_PROBE_PATH: Final = "/api/people"
 """Without a session, only the page of a node answers it with `session_ended`."""
 
 
-def check_web_ui(examined: DoctorContext) -> list[DoctorFinding]:
+def check_web_ui(context: DoctorContext) -> list[DoctorFinding]:
     """Ask for the page as a browser does, at the address that the settings state."""
-    config = examined.config
+    config = context.config
     if config is None:
         return [build_skipped_finding("page", "Requires valid settings.")]
     if not config.page_listen:
@@ -42,18 +42,18 @@ def check_web_ui(examined: DoctorContext) -> list[DoctorFinding]:
                 "page", f"The web UI is reachable only from this machine, at {config.page_listen}."
             )
         ]
-    if not examined.is_responding:
+    if not context.is_responding:
         return [build_skipped_finding("page", "Requires a running node.")]
     problem = _diagnose_web_ui(config.page_address, config.page_listen)
     if problem:
-        command = f"comity config check --home {examined.home.quoted_path}"
+        command = f"comity config check --home {context.home.quoted_path}"
         return [build_warning_finding("page", f"{config.page_address}: {problem}", command)]
     return [build_ok_finding("page", f"The web UI is reachable at {config.page_address}")]
 
 
-def check_login_provider(examined: DoctorContext) -> list[DoctorFinding]:
+def check_login_provider(context: DoctorContext) -> list[DoctorFinding]:
     """Ask the provider that the settings name, as the page does."""
-    config = examined.config
+    config = context.config
     if config is None:
         return [build_skipped_finding("login", "Requires valid settings.")]
     if not config.login_issuer:
@@ -65,7 +65,7 @@ def check_login_provider(examined: DoctorContext) -> list[DoctorFinding]:
             )
         ]
     try:
-        OidcProvider(examined.home.path, config).check_client_config()
+        OidcProvider(context.home.path, config).check_client_config()
     except ConfigError as exc:
         return [build_error_finding("login", exc)]
     except ProviderError as exc:
@@ -85,17 +85,17 @@ def check_login_provider(examined: DoctorContext) -> list[DoctorFinding]:
 def _diagnose_web_ui(address: str, listen: str) -> str:
     """Return why a browser does not reach the page; empty if it does."""
     try:
-        status, refusal = _probe_web_ui(address)
+        status, error_body = _probe_web_ui(address)
     except ssl.SSLCertVerificationError as exc:
         return f"this machine doesn't trust the TLS certificate: {exc.verify_message}"
     except socket.gaierror:
         return "the hostname can't be resolved from this machine"
     except (OSError, http.client.HTTPException, ConfigError) as exc:
         return f"no response: {exc}"
-    if refusal.get("code") == "session_ended":
+    if error_body.get("code") == "session_ended":
         return ""
-    if refusal.get("code") == "host_wrong":
-        return f"{str(refusal.get('message')).removesuffix('.')}. {refusal.get('hint')}"
+    if error_body.get("code") == "host_wrong":
+        return f"{str(error_body.get('message')).removesuffix('.')}. {error_body.get('hint')}"
     if status in (HTTPStatus.BAD_GATEWAY, HTTPStatus.GATEWAY_TIMEOUT):
         return f"the reverse proxy returned HTTP {status} because it can't reach {listen}"
     return f"the response (HTTP {status}) did not come from this node's web UI"
@@ -107,15 +107,15 @@ def _probe_web_ui(address: str) -> tuple[int, dict[str, Any]]:
     Raises:
         OSError, HTTPException, ConfigError: nobody answers.
     """
-    route = build_http_route(urlsplit(address + _PATH), TIMEOUT_S)
+    route = build_http_route(urlsplit(address + _PROBE_PATH), TIMEOUT_S)
     try:
         route.connection.request("GET", route.target, headers={"Origin": address})
-        answer = route.connection.getresponse()
-        data = answer.read(ANSWER_BYTES_MAX)
+        response = route.connection.getresponse()
+        data = response.read(RESPONSE_BYTES_MAX)
     finally:
         route.connection.close()
     try:
         body: Any = json.loads(data)
     except ValueError:
         body = None
-    return answer.status, cast("dict[str, Any]", body) if isinstance(body, dict) else {}
+    return response.status, cast("dict[str, Any]", body) if isinstance(body, dict) else {}

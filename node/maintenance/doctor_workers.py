@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from comity.node.client.expiry_schemas import NOTICE_S
+from comity.node.client.expiry_schemas import EXPIRY_WARNING_S
 from comity.node.maintenance.doctor_findings import (
     DoctorContext,
     DoctorFinding,
@@ -27,14 +27,14 @@ from comity.node.node_dir.worker_tokens import list_tokens
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
-SHOWN_MAX: Final = 3
-PROCESSES: Final = Path("/proc")
+PIDS_SHOWN_MAX: Final = 3
+PROC_DIRECTORY: Final = Path("/proc")
 DAGSTER: Final = b"dagster"
 
 
-def check_workers(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def check_workers(context: DoctorContext) -> Iterator[DoctorFinding]:
     """Check the port for workers, its certificate, and the files of their tokens."""
-    config = examined.config
+    config = context.config
     if config is None:
         yield build_skipped_finding("workers", "Requires valid settings.")
         return
@@ -44,9 +44,9 @@ def check_workers(examined: DoctorContext) -> Iterator[DoctorFinding]:
         )
         return
     problems = [
-        *_check_worker_port(examined),
-        *_check_worker_certificate(examined),
-        *_check_worker_tokens(examined),
+        *_check_worker_port(context),
+        *_check_worker_certificate(context),
+        *_check_worker_tokens(context),
     ]
     yield from problems
     if not problems:
@@ -57,16 +57,16 @@ def check_workers(examined: DoctorContext) -> Iterator[DoctorFinding]:
         )
 
 
-def _check_worker_port(examined: DoctorContext) -> Iterator[DoctorFinding]:
-    if examined.is_responding or examined.is_up or examined.config is None:
+def _check_worker_port(context: DoctorContext) -> Iterator[DoctorFinding]:
+    if context.is_responding or context.is_up or context.config is None:
         # A node that runs has the port: it does not start without it.
         return
-    host, number = split_host_port(examined.config.workers_listen)
+    host, number = split_host_port(context.config.workers_listen)
     yield from check_port_available("workers", "`listen` under [workers]", host, number, about="port")
 
 
-def _check_worker_certificate(examined: DoctorContext) -> Iterator[DoctorFinding]:
-    config, home = examined.config, examined.home
+def _check_worker_certificate(context: DoctorContext) -> Iterator[DoctorFinding]:
+    config, home = context.config, context.home
     if config is None or not (config.workers_certificate_file or home.worker_server.exists()):
         # The node makes its own when it starts.
         return
@@ -77,42 +77,42 @@ def _check_worker_certificate(examined: DoctorContext) -> Iterator[DoctorFinding
             "workers", exc, f"comity config check --home {home.quoted_path}", about="certificate"
         )
         return
-    ends = int(certificate.not_valid_after_utc.timestamp())
-    if ends - examined.clock.now() < NOTICE_S:
-        text = f"The certificate expires on {format_utc_timestamp(ends)}. " + (
+    expires_at = int(certificate.not_valid_after_utc.timestamp())
+    if expires_at - context.clock.now() < EXPIRY_WARNING_S:
+        text = f"The certificate expires on {format_utc_timestamp(expires_at)}. " + (
             f"Replace {config.workers_certificate_file}. The node will reload it within an hour."
             if config.workers_certificate_file
             else "The node renews it automatically while running."
         )
         yield build_warning_finding("workers", text, about="certificate")
     missing = sorted(set(config.workers_names) - get_certificate_hosts(certificate))
-    if missing and (config.workers_certificate_file or examined.is_responding):
+    if missing and (config.workers_certificate_file or context.is_responding):
         text = (
             f"The certificate is not valid for {', '.join(missing)}, so workers that connect using that name"
             " will reject it."
         )
-        command = examined.start_command
+        command = context.start_command
         if config.workers_certificate_file:
             text += f" Replace {config.workers_certificate_file}. The node will reload it within an hour."
             command = f"comity config check --home {home.quoted_path}"
         yield build_error_finding("workers", text, command, about="certificate")
 
 
-def _check_worker_tokens(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def _check_worker_tokens(context: DoctorContext) -> Iterator[DoctorFinding]:
     try:
-        list_tokens(examined.home)
+        list_tokens(context.home)
     except ConfigError as exc:
         yield build_error_finding("workers", exc, about="tokens")
 
 
-def check_user_separation(examined: DoctorContext) -> list[DoctorFinding]:
+def check_user_separation(context: DoctorContext) -> list[DoctorFinding]:
     """Look for processes of Dagster that run as the owner of the keys, or as root, and so can read the keys.
 
     This sees the processes of this machine at this moment, by the word `dagster` in their command line.
     """
-    if not (PROCESSES / "self").exists():
+    if not (PROC_DIRECTORY / "self").exists():
         return [build_skipped_finding("separation", "Requires /proc, which is available only on Linux.")]
-    owner = examined.home.path.stat().st_uid
+    owner = context.home.path.stat().st_uid
     pids = sorted(_iter_dagster_pids({owner, 0}))
     if not pids:
         return [
@@ -121,9 +121,9 @@ def check_user_separation(examined: DoctorContext) -> list[DoctorFinding]:
                 "None of the Dagster processes visible on this machine can read the node's keys.",
             )
         ]
-    shown = ", ".join(map(str, pids[:SHOWN_MAX]))
+    pid_list = ", ".join(map(str, pids[:PIDS_SHOWN_MAX]))
     text = (
-        f"Dagster (PID {shown}) is running as a user that can read the node's keys, so your asset code can"
+        f"Dagster (PID {pid_list}) is running as a user that can read the node's keys, so your asset code can"
         " read them too. Run Dagster as a separate user with its own worker token (see"
         " docs/operate.md#run-dagster-as-a-separate-user)."
     )
@@ -131,16 +131,16 @@ def check_user_separation(examined: DoctorContext) -> list[DoctorFinding]:
 
 
 def _iter_dagster_pids(users: set[int]) -> Iterator[int]:
-    for folder in PROCESSES.glob("[0-9]*"):
+    for folder in PROC_DIRECTORY.glob("[0-9]*"):
         try:
-            words = (folder / "cmdline").read_bytes().split(b"\0")
+            args = (folder / "cmdline").read_bytes().split(b"\0")
             owner = folder.stat().st_uid
         except OSError:
             # It has ended meanwhile, or is hidden.
             continue
         # The program, its module or its script: a path further on may name a folder of that name.
-        named = any(DAGSTER in os.path.basename(word) for word in words[:4])  # noqa: PTH119  these are bytes
-        if owner in users and named:
+        is_dagster = any(DAGSTER in os.path.basename(arg) for arg in args[:4])  # noqa: PTH119  these are bytes
+        if owner in users and is_dagster:
             yield int(folder.name)
 
 

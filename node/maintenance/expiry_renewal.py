@@ -24,7 +24,7 @@ from comity.node.coalition.epoch_signing import decode_epoch, sign_node_certific
 from comity.node.maintenance.key_renewal import add_records_to_coalition_file, has_valid_signature
 from comity.node.node_dir import worker_tokens
 from comity.node.signing.context import (
-    BEFORE_S,
+    CLOCK_SKEW_S,
     SigningContext,
     decode_credential_body,
     decode_expected_body,
@@ -39,14 +39,14 @@ from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 
 
-def compute_next_expiry(ending: ExpiringItem) -> int:
+def compute_next_expiry(item: ExpiringItem) -> int:
     """The end of a successor that lives as many days."""
-    life = ending.ends - ending.began
-    return now() + (round(life / DAY_S) * DAY_S or life)
+    lifetime = item.ends - item.began
+    return now() + (round(lifetime / DAY_S) * DAY_S or lifetime)
 
 
 def sign_renewals(
-    hand: SigningContext, author: SigningIdentity, endings: Sequence[ExpiringItem]
+    signing: SigningContext, identity: SigningIdentity, items: Sequence[ExpiringItem]
 ) -> list[tuple[ExpiringItem, SignedRecord, int]]:
     """Sign for the organization in one coalition. Returns each ending with its successor and the new end.
 
@@ -54,105 +54,115 @@ def sign_renewals(
         ConfigError: the organization has not signed a record, or has revoked it.
     """
     signed: list[tuple[ExpiringItem, SignedRecord, int]] = []
-    certificates = load_member_records(hand, "node_certificate", author.member)
-    node_key, consents = read_card(hand.home.card).node_key, [e for e in endings if e.kind == "consent"]
-    for ending in sorted(endings, key=lambda ending: ending.kind != "certificate"):
-        if ending.kind == "consent":
+    certificates = load_member_records(signing, "node_certificate", identity.member)
+    node_key, consents = read_card(signing.home.card).node_key, [e for e in items if e.kind == "consent"]
+    for item in sorted(items, key=lambda item: item.kind != "certificate"):
+        if item.kind == "consent":
             continue
-        record, end = _decode_own_record(hand, ending), compute_next_expiry(ending)
+        record, expires_at = _decode_own_record(signing, item), compute_next_expiry(item)
         body: Any = decode_body(record)
-        if ending.is_default and getattr(body, "key", None) != node_key:
+        if item.is_default and getattr(body, "key", None) != node_key:
             raise ConfigError(
-                f"Can't renew {ending.what}, because it was not issued for this node's current key. Restart"
+                f"Can't renew {item.what}, because it was not issued for this node's current key. Restart"
                 " the node and try again."
             )
-        if ending.is_default and ending.kind == "certificate":
+        if item.is_default and item.kind == "certificate":
             number = 1 + max(other.header.number for other in (record, *certificates))
-            days = round((end - now()) / DAY_S)
+            days = round((expires_at - now()) / DAY_S)
             certificates.append(
-                sign_node_certificate(author, read_card(hand.home.card), now(), days=days, number=number)
+                sign_node_certificate(identity, read_card(signing.home.card), now(), days=days, number=number)
             )
-            signed.append(
-                (ending, certificates[-1], decode_body(certificates[-1], NodeCertificate).not_after)
-            )
+            signed.append((item, certificates[-1], decode_body(certificates[-1], NodeCertificate).not_after))
             continue
-        if ending.is_default:
-            end = _find_matching_certificate_expiry(ending, certificates, body) or end
-        signed.append((ending, _sign_successor(author, record, end), end))
+        if item.is_default:
+            expires_at = _find_matching_certificate_expiry(item, certificates, body) or expires_at
+        signed.append((item, _sign_successor(identity, record, expires_at), expires_at))
     if consents:
-        policy, ends = _sign_extended_consents(author, _decode_own_record(hand, consents[0]), consents)
-        signed += ((ending, policy, ends[ending.name]) for ending in consents)
+        policy, expiry_times = _sign_extended_consents(
+            identity, _decode_own_record(signing, consents[0]), consents
+        )
+        signed += ((item, policy, expiry_times[item.name]) for item in consents)
     return signed
 
 
-def _decode_own_record(hand: SigningContext, ending: ExpiringItem) -> SignedRecord:
+def _decode_own_record(signing: SigningContext, item: ExpiringItem) -> SignedRecord:
     record, file = (
-        parse_signed_record(base64.b64decode(ending.record), ending.what),
-        hand.read_coalition_file(),
+        parse_signed_record(base64.b64decode(item.record), item.what),
+        signing.read_coalition_file(),
     )
-    member = hand.read_config().member
+    member = signing.read_config().member
     is_own = (
         record.header.key in map(compute_key_id, file.get_member_keys(member))
         and record.header.coalition == file.coalition
     )
-    if not is_own or not has_valid_signature(record, _build_key_directory(hand)):
-        raise ConfigError(f"None of the current keys of {member} signed {ending.what}.")
-    if record.id in find_revoked_ids(hand, member):
-        raise ConfigError(f"Can't renew {ending.what}, because it has been revoked.")
+    if not is_own or not has_valid_signature(record, _build_key_directory(signing)):
+        raise ConfigError(f"None of the current keys of {member} signed {item.what}.")
+    if record.id in find_revoked_ids(signing, member):
+        raise ConfigError(f"Can't renew {item.what}, because it has been revoked.")
     return record
 
 
-def _build_key_directory(hand: SigningContext, credential: SignedRecord | None = None) -> KeyDirectory:
+def _build_key_directory(signing: SigningContext, credential: SignedRecord | None = None) -> KeyDirectory:
     """The members' keys, and those of a credential's chain."""
     if credential is None:
         directory = KeyDirectory()
-        directory.add_member_keys(decode_epoch(hand.read_coalition_file().epochs[-1]).members)
+        directory.add_member_keys(decode_epoch(signing.read_coalition_file().epochs[-1]).members)
         return directory
-    above = credential.header.authority
-    directory = _build_key_directory(hand, hand.load_record(above.hex()) if above is not None else None)
+    parent_id = credential.header.authority
+    directory = _build_key_directory(
+        signing, signing.load_record(parent_id.hex()) if parent_id is not None else None
+    )
     directory.add_certified_key(verify_record(credential, directory))
     return directory
 
 
 def _find_matching_certificate_expiry(
-    ending: ExpiringItem, certificates: Sequence[SignedRecord], credential: Credential
+    item: ExpiringItem, certificates: Sequence[SignedRecord], credential: Credential
 ) -> int:
     """If the node's credential has lasted as long as a certificate: the end of a later one. Otherwise 0."""
     bodies = [decode_body(record, NodeCertificate) for record in certificates]
-    if not any(abs(body.not_after - ending.ends) < HOUR_S for body in bodies):
+    if not any(abs(body.not_after - item.ends) < HOUR_S for body in bodies):
         return 0
-    ends = (body.not_after for body in bodies if body.key == credential.key and body.not_before <= now())
-    return max((end for end in ends if end > max(now(), ending.ends + HOUR_S)), default=0)
+    expiry_times = (
+        body.not_after for body in bodies if body.key == credential.key and body.not_before <= now()
+    )
+    return max(
+        (expires_at for expires_at in expiry_times if expires_at > max(now(), item.ends + HOUR_S)), default=0
+    )
 
 
 def _sign_extended_consents(
-    author: SigningIdentity, record: SignedRecord, endings: Sequence[ExpiringItem]
+    identity: SigningIdentity, record: SignedRecord, items: Sequence[ExpiringItem]
 ) -> tuple[SignedRecord, dict[str, int]]:
     """The owner policy with its rules and its other consents as they are, and the new ends by data class."""
-    body, ends = (
+    body, expiry_times = (
         decode_expected_body(record, OwnerPolicy, "an owner policy"),
-        {e.name: compute_next_expiry(e) for e in endings},
+        {e.name: compute_next_expiry(e) for e in items},
     )
     consents = tuple(
-        msgspec.structs.replace(consent, until=ends.get(consent.data_class, consent.until))
+        msgspec.structs.replace(consent, until=expiry_times.get(consent.data_class, consent.until))
         for consent in body.consents
     )
     renewed = msgspec.structs.replace(body, salt=NO_SALT, consents=consents)
     # The next number, so that it never outranks an owner policy that this node lacks.
     number = record.header.number + 1
-    return author.create_record("owner_policy", renewed, now(), name=record.header.name, number=number), ends
+    return identity.create_record(
+        "owner_policy", renewed, now(), name=record.header.name, number=number
+    ), expiry_times
 
 
-def _sign_successor(author: SigningIdentity, record: SignedRecord, end: int, begin: int = 0) -> SignedRecord:
+def _sign_successor(
+    identity: SigningIdentity, record: SignedRecord, expires_at: int, begin: int = 0
+) -> SignedRecord:
     body, header = decode_body(record), record.header
-    changes: dict[str, Any] = {"salt": NO_SALT, "not_after": end}
+    changes: dict[str, Any] = {"salt": NO_SALT, "not_after": expires_at}
     if hasattr(body, "not_before"):
-        changes["not_before"] = max(begin, now() - BEFORE_S)
+        changes["not_before"] = max(begin, now() - CLOCK_SKEW_S)
     subject = header.subject
     if isinstance(body, Credential):
         # Only a renewal has a subject. `credential issue --previous` leaves it empty.
         changes["previous"], subject = record.id, (record.id,)
-    return author.create_record(
+    return identity.create_record(
         header.kind,
         msgspec.structs.replace(body, **changes),
         now(),
@@ -164,7 +174,7 @@ def _sign_successor(author: SigningIdentity, record: SignedRecord, end: int, beg
     )
 
 
-def deliver_renewals(hand: SigningContext, records: Sequence[SignedRecord], *, is_running: bool) -> None:
+def deliver_renewals(signing: SigningContext, records: Sequence[SignedRecord], *, is_running: bool) -> None:
     """Give records to the node. Certificates also go into the coalition file, and so does all for a stopped node.
 
     Raises:
@@ -175,69 +185,73 @@ def deliver_renewals(hand: SigningContext, records: Sequence[SignedRecord], *, i
     for_file = [record for record in unique if record.header.kind == "node_certificate" or not is_running]
     if for_file:
         add_records_to_coalition_file(
-            hand.home, hand.read_coalition_file(), read_card(hand.home.card), for_file
+            signing.home, signing.read_coalition_file(), read_card(signing.home.card), for_file
         )
     if is_running:
         for record in unique:
-            hand.deliver(record, None)
+            signing.deliver(record, None)
 
 
-def renew_as_holder(hand: SigningContext, ending: ExpiringItem, key: Path) -> tuple[SignedRecord, int]:
+def renew_as_holder(signing: SigningContext, item: ExpiringItem, key: Path) -> tuple[SignedRecord, int]:
     """Sign a delegation, review or approval again, under the newest credential of the key that signed it.
 
     Raises:
         ConfigError: the key is another one, or its credential allows no later end.
         NodeError: the node does not answer, or does not take the record.
     """
-    record = parse_signed_record(base64.b64decode(ending.record), ending.what)
-    earlier = hand.load_record((record.header.authority or b"").hex())
-    signer = decode_credential_body(earlier)
-    rows = (row for row in hand.create_reader_client().list_credentials() if row["state"] == "in force")
-    own = [row for row in rows if row["subject"] == signer.subject and row["not_after"] > ending.ends]
-    if not own:
+    record = parse_signed_record(base64.b64decode(item.record), item.what)
+    original_credential = signing.load_record((record.header.authority or b"").hex())
+    signer = decode_credential_body(original_credential)
+    rows = (row for row in signing.create_reader_client().list_credentials() if row["state"] == "in force")
+    usable_credentials = [
+        row for row in rows if row["subject"] == signer.subject and row["not_after"] > item.ends
+    ]
+    if not usable_credentials:
         raise ConfigError(
             f"The renewal can't extend past the credential for {signer.subject}, under which the original"
             " record was signed. Renew that credential first."
         )
-    above = hand.load_credential(max(own, key=lambda row: row["not_after"])["credential"])
-    author, limits = hand.load_holder_identity(key, above), decode_credential_body(above)
-    if record.header.key != author.signer.key_id or not has_valid_signature(
-        record, _build_key_directory(hand, earlier)
+    credential = signing.load_credential(
+        max(usable_credentials, key=lambda row: row["not_after"])["credential"]
+    )
+    identity, limits = signing.load_holder_identity(key, credential), decode_credential_body(credential)
+    if record.header.key != identity.signer.key_id or not has_valid_signature(
+        record, _build_key_directory(signing, original_credential)
     ):
         raise ConfigError(
             f"The original record was not signed with the key {key}. A renewal must be signed with the same"
             " key as the record that it renews."
         )
-    end = min(compute_next_expiry(ending), limits.not_after)
-    successor = _sign_successor(author, record, end, limits.not_before)
-    if ending.kind == "credential" and (
-        bound := find_widened_field(decode_credential_body(successor), limits)
+    expires_at = min(compute_next_expiry(item), limits.not_after)
+    successor = _sign_successor(identity, record, expires_at, limits.not_before)
+    if item.kind == "credential" and (
+        exceeded_limit := find_widened_field(decode_credential_body(successor), limits)
     ):
         raise ConfigError(
-            f"The renewed credential would exceed the current permissions of {signer.subject} ({bound})."
+            f"The renewed credential would exceed the current permissions of {signer.subject} ({exceeded_limit})."
         )
-    hand.deliver(successor, None)
-    return successor, end
+    signing.deliver(successor, None)
+    return successor, expires_at
 
 
-def renew_offer(hand: SigningContext, ending: ExpiringItem) -> int:
+def renew_offer(signing: SigningContext, item: ExpiringItem) -> int:
     """Have the node check and offer the same table again, with the same options.
 
     Raises:
         ConfigError, NodeError: the table is unknown, or no longer fits its terms.
     """
-    client = hand.create_operator_client()
-    forms = (offer.form for offer in pool_client.list_own_offers(client) if offer.table == ending.name)
-    form = next(forms, None)
-    if form is None:
+    client = signing.create_operator_client()
+    requests = (offer.form for offer in pool_client.list_own_offers(client) if offer.table == item.name)
+    request = next(requests, None)
+    if request is None:
         raise ConfigError(
             "This node has no record of the source table for this offer. Offer the table again."
         )
-    return pool_client.offer_table(client, form).entry.until
+    return pool_client.offer_table(client, request).entry.until
 
 
-def renew_worker_token(hand: SigningContext, ending: ExpiringItem) -> int:
+def renew_worker_token(signing: SigningContext, item: ExpiringItem) -> int:
     """Let a worker keep its token."""
-    end = compute_next_expiry(ending)
-    worker_tokens.extend_worker_token(hand.home, ending.name, now(), end)
-    return end
+    expires_at = compute_next_expiry(item)
+    worker_tokens.extend_worker_token(signing.home, item.name, now(), expires_at)
+    return expires_at

@@ -25,7 +25,7 @@ CLAIM: Final = "foreign_lineage"
 
 
 def sign_lineage_links(
-    hand: SigningContext, old: NodeDirectory, organization_key: KeyReference | None
+    signing: SigningContext, old: NodeDirectory, organization_key: KeyReference | None
 ) -> list[SignedRecord]:
     """The notes about versions of this organization whose content the old coalition has, and that have none yet.
 
@@ -33,39 +33,39 @@ def sign_lineage_links(
         ConfigError: the old home is of the same coalition, or of another organization.
         StoreError: one of the two homes has no store.
     """
-    member, held, before = (
-        hand.read_config().member,
-        hand.read_coalition_file(),
+    member, current_file, old_file = (
+        signing.read_config().member,
+        signing.read_coalition_file(),
         read_coalition_file(old.coalition),
     )
-    if before.coalition is None or before.coalition == held.coalition:
+    if old_file.coalition is None or old_file.coalition == current_file.coalition:
         raise ConfigError(
             f"{old.path} belongs to the same coalition as this node, so there is no lineage to import."
         )
     if read_config(old.config).member != member:
         raise ConfigError(f"The node directory {old.path} doesn't belong to {member}.")
-    author = hand.load_organization_identity(organization_key, held.coalition)
-    known = {
-        _get_content_key(r): r for r in reversed(_read_records(old, "actuation", before.coalition, member))
+    identity = signing.load_organization_identity(organization_key, current_file.coalition)
+    old_versions = {
+        _get_content_key(r): r for r in reversed(_read_records(old, "actuation", old_file.coalition, member))
     }
-    coalition = hand.read_coalition_id()
-    noted = {
+    coalition = signing.read_coalition_id()
+    already_linked = {
         subject
-        for note in _read_records(hand.home, "observation", coalition, member)
-        if decode_body(note, Observation).claim == CLAIM
-        for subject in note.header.subject
+        for link in _read_records(signing.home, "observation", coalition, member)
+        if decode_body(link, Observation).claim == CLAIM
+        for subject in link.header.subject
     }
-    notes: list[SignedRecord] = []
-    for version in _read_records(hand.home, "actuation", coalition, member):
-        origin = known.get(_get_content_key(version))
-        if origin is None or version.id in noted or version.header.outcome != "promoted":
+    links: list[SignedRecord] = []
+    for version in _read_records(signing.home, "actuation", coalition, member):
+        origin = old_versions.get(_get_content_key(version))
+        if origin is None or version.id in already_linked or version.header.outcome != "promoted":
             continue
-        source: dict[str, int | str] = {"coalition": before.coalition.hex(), "actuation": origin.id.hex()}
+        source: dict[str, int | str] = {"coalition": old_file.coalition.hex(), "actuation": origin.id.hex()}
         body = Observation(salt=NO_SALT, claim=CLAIM, parameters=source)
-        notes.append(
-            author.create_record("observation", body, now(), subject=(version.id,), outcome="observed")
+        links.append(
+            identity.create_record("observation", body, now(), subject=(version.id,), outcome="observed")
         )
-    return notes
+    return links
 
 
 def _read_records(home: NodeDirectory, kind: str, coalition: bytes, member: str) -> list[SignedRecord]:

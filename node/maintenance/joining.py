@@ -33,15 +33,17 @@ class UnsignedEpoch:
 
     epoch: int
     members: tuple[str, ...]
-    todo: str
+    next_steps: str
 
     def __str__(self) -> str:
         have = "has" if len(self.members) == 1 else "have"
         return f"epoch {self.epoch} is not active yet, because {', '.join(self.members)} {have} not signed it"
 
-    def to_error(self, path: Path, stays: str = "") -> VerificationError:
+    def to_error(self, path: Path, suffix: str = "") -> VerificationError:
         """Return the error for a file that has nothing else for this home."""
-        return VerificationError("epoch_unsigned", f"{path}: {self}. Nothing was changed{stays}. {self.todo}")
+        return VerificationError(
+            "epoch_unsigned", f"{path}: {self}. Nothing was changed{suffix}. {self.next_steps}"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,13 +60,13 @@ class JoinResult:
 
     file: CoalitionFile
     changed: bool
-    left: UnsignedEpoch | None
-    told: bool
+    unsigned_epoch: UnsignedEpoch | None
+    is_sent_to_node: bool
     problem: str
-    is_further: bool
+    is_additional: bool
 
 
-def join_coalition(hand: SigningContext, path: Path, fingerprint: str | None) -> JoinResult:
+def join_coalition(signing: SigningContext, path: Path, fingerprint: str | None) -> JoinResult:
     """Check a coalition file, and take its records into the home, except an epoch that lacks signatures.
 
     Raises:
@@ -72,49 +74,58 @@ def join_coalition(hand: SigningContext, path: Path, fingerprint: str | None) ->
         VerificationError: the fingerprint differs; or the file only has an epoch for this home that lacks signatures.
         NodeStartingError: the home has the records, and its node has not finished its start in time.
     """
-    file, before = finalize_draft_if_signed(read_coalition_file(path)), read_card(hand.home.card)
-    hand = hand.with_coalition(file.coalition)
-    require_unique_coalition_name(hand.home, file)
-    is_new = hand.home not in hand.home.list_coalitions_including_damaged()
-    joined = hand.home.coalition.exists() and not _is_coalition_file_corrupt(hand.home)
-    held = hand.read_coalition_file() if joined else file
-    card = update_card_key(held, file, before)
-    left = _find_unsigned_epoch(file, path, hand, before.member)
-    if left is not None and (not file.epochs or before.member in get_new_members(file)):
+    file, old_card = finalize_draft_if_signed(read_coalition_file(path)), read_card(signing.home.card)
+    signing = signing.with_coalition(file.coalition)
+    require_unique_coalition_name(signing.home, file)
+    is_new = signing.home not in signing.home.list_coalitions_including_damaged()
+    is_joined = signing.home.coalition.exists() and not _is_coalition_file_corrupt(signing.home)
+    current_file = signing.read_coalition_file() if is_joined else file
+    card = update_card_key(current_file, file, old_card)
+    unsigned_epoch = _find_unsigned_epoch(file, path, signing, old_card.member)
+    if unsigned_epoch is not None and (not file.epochs or old_card.member in get_new_members(file)):
         # According to the epochs in force, this home is not a member.
         verify_coalition_file(file)
-        raise left.to_error(path)
+        raise unsigned_epoch.to_error(path)
     require_joinable(file, card, now())
-    require_successor(held, file)
-    if left is not None and joined and len(file.epochs) == len(held.epochs):
-        raise left.to_error(path, f", and this node remains at epoch {len(held.epochs) - 1}")
-    merged = merge_coalition_files(held, file)
+    require_successor(current_file, file)
+    if unsigned_epoch is not None and is_joined and len(file.epochs) == len(current_file.epochs):
+        raise unsigned_epoch.to_error(
+            path, f", and this node remains at epoch {len(current_file.epochs) - 1}"
+        )
+    merged = merge_coalition_files(current_file, file)
     if fingerprint is not None:
         _verify_fingerprint(fingerprint, merged, path)
     # Reading the token may fail, so it comes before anything is written.
-    client = hand.create_operator_client()
-    same = joined and card == before and replace(merged, made=held.made) == held
+    client = signing.create_operator_client()
+    is_unchanged = is_joined and card == old_card and replace(merged, made=current_file.made) == current_file
     changed = (
-        not same
-        or hand.home.left.exists()
-        or not hand.home.get_epoch_roots_path(len(merged.epochs) - 1).exists()
+        not is_unchanged
+        or signing.home.left_marker.exists()
+        or not signing.home.get_epoch_roots_path(len(merged.epochs) - 1).exists()
     )
     if changed:
-        if card != before:
-            write_card(hand.home.card, card)
-        save_coalition(hand.home, merged)
-        hand.home.left.unlink(missing_ok=True)
-        if hand.home.has_multiple_coalitions:
-            for place in hand.home.list_coalitions():
+        if card != old_card:
+            write_card(signing.home.card, card)
+        save_coalition(signing.home, merged)
+        signing.home.left_marker.unlink(missing_ok=True)
+        if signing.home.has_multiple_coalitions:
+            for coalition_home in signing.home.list_coalitions():
                 # Only the node changes the assets in a note that exists, and it may be doing so now.
-                if not place.reach.exists() or (
-                    place == hand.home and not is_node_process_running(place.path)
+                if not coalition_home.governed_assets_file.exists() or (
+                    coalition_home == signing.home and not is_node_process_running(coalition_home.path)
                 ):
-                    write_coverage_file(place, load_coverage(place))
+                    write_coverage_file(coalition_home, load_coverage(coalition_home))
     # This follows the writing: a node that begins to start later reads the new files.
-    hand.wait_for_node_startup()
+    signing.wait_for_node_startup()
     is_sent, problem = _send_records_to_node(client, merged)
-    return JoinResult(merged, changed, left, is_sent, problem, is_further=is_new and bool(hand.home.within))
+    return JoinResult(
+        merged,
+        changed,
+        unsigned_epoch,
+        is_sent,
+        problem,
+        is_additional=is_new and bool(signing.home.coalition_dir_name),
+    )
 
 
 def _is_coalition_file_corrupt(home: NodeDirectory) -> bool:
@@ -128,15 +139,17 @@ def _is_coalition_file_corrupt(home: NodeDirectory) -> bool:
     return False
 
 
-def merge_coalition_files(held: CoalitionFile, file: CoalitionFile) -> CoalitionFile:
+def merge_coalition_files(current_file: CoalitionFile, file: CoalitionFile) -> CoalitionFile:
     """Return the founded part of the file, with the records that the home had already and the file lacks."""
-    newcomers = get_new_members(file)
+    invitees = get_new_members(file)
     # The draft is left out. Without it, nobody could verify the records that newcomers have signed so far. The commits
     # of a newcomer that was a member before have chosen epochs that stay.
-    founded = tuple(r for r in file.records if r.header.member not in newcomers or r.header.kind == "commit")
-    known = {record.id for record in founded}
-    more = tuple(record for record in held.records if record.id not in known)
-    return CoalitionFile(file.name, file.made, file.members, (*founded, *more))
+    established = tuple(
+        r for r in file.records if r.header.member not in invitees or r.header.kind == "commit"
+    )
+    known = {record.id for record in established}
+    additional = tuple(record for record in current_file.records if record.id not in known)
+    return CoalitionFile(file.name, file.made, file.members, (*established, *additional))
 
 
 def _verify_fingerprint(fingerprint: str, file: CoalitionFile, path: Path) -> None:
@@ -148,18 +161,18 @@ def _verify_fingerprint(fingerprint: str, file: CoalitionFile, path: Path) -> No
 
 
 def _find_unsigned_epoch(
-    file: CoalitionFile, path: Path, hand: SigningContext, member: str
+    file: CoalitionFile, path: Path, signing: SigningContext, member: str
 ) -> UnsignedEpoch | None:
     missing = list_missing_signers(file)
     if file.draft is None or not missing:
         return None
     steps: list[str] = []
     if member in missing:
-        steps.append(f"run `comity coalition sign {quote_for_shell(path)} --home {hand.home.quoted_path}`")
+        steps.append(f"run `comity coalition sign {quote_for_shell(path)} --home {signing.home.quoted_path}`")
     others = [name for name in missing if name != member]
     if others:
         steps.append(f"send {path} to {', '.join(others)} to sign with `comity coalition sign`")
-    steps.append(f"run `comity coalition join {quote_for_shell(path)} --home {hand.home.quoted_path}`")
+    steps.append(f"run `comity coalition join {quote_for_shell(path)} --home {signing.home.quoted_path}`")
     return UnsignedEpoch(file.draft.header.number, missing, f"Next, {', then '.join(steps)}.")
 
 

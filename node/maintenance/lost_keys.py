@@ -36,9 +36,9 @@ class KeyReplacement:
 
 
 def replace_key(
-    hand: SigningContext,
-    whose: str,
-    new: Path | None,
+    signing: SigningContext,
+    holder: str,
+    new_key_path: Path | None,
     organization_key: KeyReference | None,
     *,
     reason: str,
@@ -56,47 +56,55 @@ def replace_key(
         ConfigError: no credential of the organization in force has this holder, `new` is the lost key, or the
             organization's key is not here.
     """
-    author = hand.load_organization_identity(organization_key, None)
-    held = [
+    identity = signing.load_organization_identity(organization_key, None)
+    credentials = [
         record
-        for within in list_coalition_contexts(hand)
-        for record in list_active_credentials(within, author.member)
+        for coalition_signing in list_coalition_contexts(signing)
+        for record in list_active_credentials(coalition_signing, identity.member)
     ]
-    lost = _find_holder_credentials(held, author.member, whose)
+    lost = _find_holder_credentials(credentials, identity.member, holder)
     if not lost:
-        subjects = sorted({decode_credential_body(r).subject for r in held})
+        subjects = sorted({decode_credential_body(r).subject for r in credentials})
         raise ConfigError(
-            f"No active credential of {author.member} matches {whose}. Current credential holders:"
+            f"No active credential of {identity.member} matches {holder}. Current credential holders:"
             f" {', '.join(subjects) or 'none'}"
         )
-    key = load_holder_key(new) if new is not None else None
+    key = load_holder_key(new_key_path) if new_key_path is not None else None
     old_keys = [decode_credential_body(record).key for record in lost]
     if key in old_keys:
         raise ConfigError(
-            f"{new} is the key that you are replacing. To create a new key, run:",
+            f"{new_key_path} is the key that you are replacing. To create a new key, run:",
             command="comity key new FILE",
         )
-    above = {record.id: decode_credential_body(record).subject for record in held}
-    rooted = [record for record in lost if record.header.authority is None]
-    delegated = {above.get(r.header.authority or b"", "its delegator") for r in lost if r not in rooted}
-    authors = {record.id: replace(author, coalition=record.header.coalition) for record in lost}
+    subject_by_id = {record.id: decode_credential_body(record).subject for record in credentials}
+    directly_issued = [record for record in lost if record.header.authority is None]
+    delegators = {
+        subject_by_id.get(r.header.authority or b"", "its delegator")
+        for r in lost
+        if r not in directly_issued
+    }
+    identities = {record.id: replace(identity, coalition=record.header.coalition) for record in lost}
     return KeyReplacement(
-        revoked=tuple((r, sign_record_revocation(authors[r.id], r, reason, since)) for r in lost),
-        issued=tuple(reissue_record(authors[r.id], r, old_keys, key) for r in rooted) if key else (),
-        to_delegate=tuple(sorted(delegated)),
+        revoked=tuple((r, sign_record_revocation(identities[r.id], r, reason, since)) for r in lost),
+        issued=tuple(reissue_record(identities[r.id], r, old_keys, key) for r in directly_issued)
+        if key
+        else (),
+        to_delegate=tuple(sorted(delegators)),
     )
 
 
-def _find_holder_credentials(held: Sequence[SignedRecord], member: str, whose: str) -> list[SignedRecord]:
-    path = Path(whose)
+def _find_holder_credentials(
+    credentials: Sequence[SignedRecord], member: str, holder: str
+) -> list[SignedRecord]:
+    path = Path(holder)
     if path.suffix == ".json" or path.is_file():
         key = load_holder_key(path)
-        return [record for record in held if decode_credential_body(record).key == key]
-    subject = qualify_subject(member, whose)
+        return [record for record in credentials if decode_credential_body(record).key == key]
+    subject = qualify_subject(member, holder)
     # The finder or thief of a key can use all its credentials, also those that name another subject.
     keys = [
         decode_credential_body(record).key
-        for record in held
+        for record in credentials
         if decode_credential_body(record).subject == subject
     ]
-    return [record for record in held if decode_credential_body(record).key in keys]
+    return [record for record in credentials if decode_credential_body(record).key in keys]

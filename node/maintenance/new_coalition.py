@@ -1,6 +1,6 @@
 """Found a coalition whose homes are all made here: usually of one organization, whose rules are then its own.
 
-`comity init`, the local node of a developer and `comity dev` call `found_coalition`. Organizations on several machines
+`comity init`, the local node of a developer and `comity dev` call `create_coalition`. Organizations on several machines
 each make their own home, and pass a draft on (`comity.node.coalition.epoch_signing`).
 """
 
@@ -27,7 +27,7 @@ from comity.node.signing.owner_records import sign_owner_policy
 from comity.protocol.bodies.governance import Taxonomy
 from comity.protocol.serialization.envelope import SignedRecord
 
-AUTOMATION: Final = "automation/dagster"
+AUTOMATION_SUBJECT: Final = "automation/dagster"
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ class CoalitionOptions:
 
 
 def create_coalition(
-    wanted: CoalitionOptions,
+    coalition_options: CoalitionOptions,
     homes: Sequence[tuple[NodeDirectory, NodeDirectoryOptions]],
     passphrase: PassphraseCallback | None = None,
 ) -> tuple[CoalitionFile, list[str]]:
@@ -66,45 +66,55 @@ def create_coalition(
     Raises:
         ConfigError: a home has a node already, a value is not valid, or something cannot be written.
     """
-    ask = passphrase or make_passphrase_reader(None)
-    created = [create_node_directory(home, options, ask) for home, options in homes]
+    get_passphrase = passphrase or make_passphrase_reader(None)
+    created = [create_node_directory(home, options, get_passphrase) for home, options in homes]
     cards: list[Card] = [card for card, _ in created]
-    hands = [SigningContext(home, ask) for home, _ in homes]
+    signing_contexts = [SigningContext(home, get_passphrase) for home, _ in homes]
     keys = [options.organization_key for _, options in homes]
-    drafter = hands[0].load_organization_identity(keys[0], None)
-    file = draft_genesis(wanted.name, cards, wanted.taxonomy, wanted.policies, drafter, now())
-    for hand, key, card in zip(hands, keys, cards, strict=True):
+    drafter = signing_contexts[0].load_organization_identity(keys[0], None)
+    file = draft_genesis(
+        coalition_options.name, cards, coalition_options.taxonomy, coalition_options.policies, drafter, now()
+    )
+    for signing, key, card in zip(signing_contexts, keys, cards, strict=True):
         file = sign_draft(
-            file, hand.load_organization_identity(key, file.coalition), card, now(), days=wanted.days
+            file,
+            signing.load_organization_identity(key, file.coalition),
+            card,
+            now(),
+            days=coalition_options.days,
         )
-    for hand, card in zip(hands, cards, strict=True):
+    for signing, card in zip(signing_contexts, cards, strict=True):
         require_joinable(file, card, now())
-        save_coalition(hand.home, file)
-    for hand, key in zip(hands, keys, strict=True):
-        file = replace(file, records=(*file.records, *sign_initial_authority(hand, wanted, key)))
-    for hand in hands:
-        save_coalition(hand.home, file)
+        save_coalition(signing.home, file)
+    for signing, key in zip(signing_contexts, keys, strict=True):
+        file = replace(
+            file, records=(*file.records, *sign_initial_authority(signing, coalition_options, key))
+        )
+    for signing in signing_contexts:
+        save_coalition(signing.home, file)
     return file, [note for _, notes in created for note in notes]
 
 
 def sign_initial_authority(
-    hand: SigningContext, wanted: CoalitionOptions, organization_key: KeyReference | None = None
+    signing: SigningContext, coalition_options: CoalitionOptions, organization_key: KeyReference | None = None
 ) -> tuple[SignedRecord, ...]:
     """Sign a member's credential for the automation of its node, and its consent if it gives one.
 
     Raises:
         ConfigError: the home belongs to no coalition, or a value is not valid.
     """
-    wish = CredentialOptions(
-        subject=AUTOMATION,
+    credential_options = CredentialOptions(
+        subject=AUTOMATION_SUBJECT,
         kind="automation",
-        classes=wanted.classes,
+        classes=coalition_options.classes,
         node_key=True,
-        realms=wanted.realms,
-        days=wanted.days,
+        realms=coalition_options.realms,
+        days=coalition_options.days,
     )
-    credential, _ = sign_credential(hand, wish, organization_key=organization_key)
-    if not wanted.consents:
+    credential, _ = sign_credential(signing, credential_options, organization_key=organization_key)
+    if not coalition_options.consents:
         return (credential,)
-    author = hand.load_organization_identity(organization_key, hand.read_coalition_id())
-    return credential, sign_owner_policy(author, [f"*=standing:{wanted.days}"], wanted.owner_rules)
+    identity = signing.load_organization_identity(organization_key, signing.read_coalition_id())
+    return credential, sign_owner_policy(
+        identity, [f"*=standing:{coalition_options.days}"], coalition_options.owner_rules
+    )

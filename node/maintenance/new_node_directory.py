@@ -6,7 +6,7 @@ import ipaddress
 from dataclasses import dataclass
 from pathlib import Path
 
-from comity.node.client.audit_mode_file import EVERYTHING, AuditModePatterns
+from comity.node.client.audit_mode_file import ALL_ASSETS_PATTERN, AuditModePatterns
 from comity.node.coalition.cards import Card, read_card, write_card
 from comity.node.maintenance.own_address import parse_card_addresses
 from comity.node.node_dir.address import is_local, parse_listen_address
@@ -56,11 +56,11 @@ class NodeDirectoryOptions:
     purpose: str = ""
     organization_key: KeyReference | None = None
     encrypt: bool = False
-    observe: bool = False
+    audit_mode: bool = False
     require_published_rules: bool = False
 
 
-def validate_new_node_directory(home: NodeDirectory, wanted: NodeDirectoryOptions) -> Config:
+def validate_new_node_directory(home: NodeDirectory, options: NodeDirectoryOptions) -> Config:
     """Check that a home can be made, before anything is. Return its settings.
 
     Raises:
@@ -71,34 +71,36 @@ def validate_new_node_directory(home: NodeDirectory, wanted: NodeDirectoryOption
             f"{home.config} already exists, so this directory already contains a node. Nothing was changed."
         )
     node = (
-        wanted.node if wanted.node.startswith("spiffe://") else f"spiffe://{wanted.member}/node/{wanted.node}"
+        options.node
+        if options.node.startswith("spiffe://")
+        else f"spiffe://{options.member}/node/{options.node}"
     )
     try:
-        listen = wanted.listen and parse_listen_address(wanted.listen)
+        listen = options.listen and parse_listen_address(options.listen)
     except ValueError as exc:
         raise ConfigError(str(exc)) from exc
-    parse_card_addresses(wanted.addresses)
+    parse_card_addresses(options.addresses)
     return Config(
-        member=wanted.member,
+        member=options.member,
         node=node,
         listen=listen,
-        purpose=wanted.purpose,
-        require_published_rules=wanted.require_published_rules,
+        purpose=options.purpose,
+        require_published_rules=options.require_published_rules,
     )
 
 
 def create_node_directory(
-    home: NodeDirectory, wanted: NodeDirectoryOptions, passphrase: PassphraseCallback
+    home: NodeDirectory, options: NodeDirectoryOptions, passphrase: PassphraseCallback
 ) -> tuple[Card, list[str]]:
     """Make a home. Return its card, and notes for the user.
 
     Raises:
-        ConfigError: as `require_new`.
+        ConfigError: as `validate_new_node_directory`.
     """
-    config, notes = validate_new_node_directory(home, wanted), list[str]()
+    config, notes = validate_new_node_directory(home, options), list[str]()
     addresses = (
-        parse_card_addresses(wanted.addresses)
-        if wanted.addresses
+        parse_card_addresses(options.addresses)
+        if options.addresses
         else _derive_card_addresses(config.listen, notes)
     )
     if addresses and is_local(config.listen):
@@ -106,22 +108,24 @@ def create_node_directory(
             "The node is reachable only from this machine. To change that, run: comity node start --address"
             " HOST:PORT"
         )
-    place = resolve_key_reference(wanted.organization_key) if wanted.organization_key is not None else None
-    if isinstance(place, SigningDevice):
-        if wanted.encrypt:
+    key_location = (
+        resolve_key_reference(options.organization_key) if options.organization_key is not None else None
+    )
+    if isinstance(key_location, SigningDevice):
+        if options.encrypt:
             raise ConfigError(
                 "--encrypt applies only to key files, but this key is stored in a signing device. Omit"
                 " --encrypt."
             )
-        place.check_can_sign()
+        key_location.check_can_sign()
     home.create()
-    organization = _load_or_create_organization_key(home, place, passphrase, encrypt=wanted.encrypt)
+    organization = _load_or_create_organization_key(home, key_location, passphrase, encrypt=options.encrypt)
     node_key = create_key(home.get_key_path(NODE_KEY))
     transport = create_key(home.get_key_path(TRANSPORT_KEY))
     create_missing_tokens(home)
     card = Card(
-        member=wanted.member,
-        namespaces=tuple(sorted({wanted.member, *wanted.namespaces})),
+        member=options.member,
+        namespaces=tuple(sorted({options.member, *options.namespaces})),
         organization_key=organization,
         node=config.node,
         node_key=node_key.public_key,
@@ -129,8 +133,8 @@ def create_node_directory(
         addresses=addresses,
     )
     write_card(home.card, card)
-    if wanted.observe:
-        write_audit_mode_file(home, AuditModePatterns((EVERYTHING,)))
+    if options.audit_mode:
+        write_audit_mode_file(home, AuditModePatterns((ALL_ASSETS_PATTERN,)))
     # The settings are written last: a home that has them is complete.
     write_config(home.config, config)
     return read_card(home.card), notes
@@ -155,15 +159,19 @@ def _derive_card_addresses(listen: str, notes: list[str]) -> tuple[str, ...]:
 
 
 def _load_or_create_organization_key(
-    home: NodeDirectory, place: Path | SigningDevice | None, passphrase: PassphraseCallback, *, encrypt: bool
+    home: NodeDirectory,
+    key_location: Path | SigningDevice | None,
+    passphrase: PassphraseCallback,
+    *,
+    encrypt: bool,
 ) -> PublicKey:
     """Return the organization's public key: from the file or the device that is named, or from a new key."""
-    if isinstance(place, SigningDevice):
-        remember_device(home, place)
-        write_public_key_file(home.get_key_path(ORGANIZATION_KEY), place.public_key)
-        return place.public_key
-    path = place or home.get_key_path(ORGANIZATION_KEY)
-    if (path.exists() or place is not None) and get_public_key_path(path).exists():
+    if isinstance(key_location, SigningDevice):
+        remember_device(home, key_location)
+        write_public_key_file(home.get_key_path(ORGANIZATION_KEY), key_location.public_key)
+        return key_location.public_key
+    path = key_location or home.get_key_path(ORGANIZATION_KEY)
+    if (path.exists() or key_location is not None) and get_public_key_path(path).exists():
         # This needs no passphrase, and the private key may be offline.
         return load_public_key(get_public_key_path(path))
     if path.exists():

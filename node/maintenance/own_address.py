@@ -21,22 +21,22 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.toml_document import set_toml_value
 from comity.protocol.serialization.toml_values import format_toml_value
 
-NONE: Final = "none"
+NO_ADDRESS: Final = "none"
 """The value of `--address` for a node that only dials out."""
-_EVERY_INTERFACE: Final = ("0.0.0.0", "::")  # noqa: S104  the operator has published an address
+_WILDCARD_HOSTS: Final = ("0.0.0.0", "::")  # noqa: S104  the operator has published an address
 
 
-def parse_card_addresses(given: Sequence[str]) -> tuple[str, ...]:
+def parse_card_addresses(values: Sequence[str]) -> tuple[str, ...]:
     """The addresses for the card, from the values of `--address`.
 
     Raises:
         ConfigError: a value is not an address.
     """
     try:
-        return () if tuple(given) == (NONE,) else parse_dial_addresses(given)
+        return () if tuple(values) == (NO_ADDRESS,) else parse_dial_addresses(values)
     except ValueError as exc:
         raise ConfigError(
-            f"Invalid --address (for a node that makes only outbound connections, pass `{NONE}` on its own):"
+            f"Invalid --address (for a node that makes only outbound connections, pass `{NO_ADDRESS}` on its own):"
             f" {exc}"
         ) from exc
 
@@ -50,7 +50,7 @@ def derive_listen_address(values: Sequence[str]) -> str:
         ConfigError: a value is not an address that partners can dial.
     """
     addresses = parse_card_addresses(values)
-    if any(address.split("/")[2] in _EVERY_INTERFACE for address in addresses):
+    if any(address.split("/")[2] in _WILDCARD_HOSTS for address in addresses):
         raise ConfigError(
             "--address: partners can't connect to 0.0.0.0 or [::]. Specify this machine's hostname instead."
         )
@@ -71,14 +71,14 @@ def set_address(home: NodeDirectory, values: Sequence[str], listen: str | None) 
     """
     config, card = read_config(home.config), read_card(home.card)
     try:
-        fitting = derive_listen_address(values) if values else config.listen
-        wanted = Config(
-            config.member, config.node, parse_listen_address(listen) if listen else fitting
+        default_listen = derive_listen_address(values) if values else config.listen
+        new_listen = Config(
+            config.member, config.node, parse_listen_address(listen) if listen else default_listen
         ).listen
     except ValueError as exc:
         raise ConfigError(f"--listen: {exc}") from exc
     addresses = parse_card_addresses(values) if values else card.addresses
-    if (wanted, addresses) == (config.listen, card.addresses):
+    if (new_listen, addresses) == (config.listen, card.addresses):
         return
     if not values and addresses == (config.listen,):
         raise ConfigError(
@@ -87,13 +87,13 @@ def set_address(home: NodeDirectory, values: Sequence[str], listen: str | None) 
         )
     if is_node_process_running(home.path):
         raise ConfigError("Can't change the address while the node is running. Stop the node first.")
-    if wanted and (problem := find_bind_problem(wanted.split("/")[2], int(wanted.split("/")[4]))):
+    if new_listen and (problem := find_bind_problem(new_listen.split("/")[2], int(new_listen.split("/")[4]))):
         raise ConfigError(
-            f"The node can't listen on {wanted} ({problem}). Nothing was changed. Choose a different address"
+            f"The node can't listen on {new_listen} ({problem}). Nothing was changed. Choose a different address"
             " with --listen."
         )
-    if wanted != config.listen:
-        _update_toml_value(home.config, CONFIG_BYTES_MAX, "listen", format_toml_value(wanted))
+    if new_listen != config.listen:
+        _update_toml_value(home.config, CONFIG_BYTES_MAX, "listen", format_toml_value(new_listen))
     if addresses != card.addresses:
         _update_toml_value(home.card, CARD_BYTES_MAX, "addresses", format_toml_value(addresses))
 

@@ -42,23 +42,26 @@ def get_proposal_path(home: NodeDirectory, draft: bytes) -> Path:
 def build_proposal_files(core: CoalitionCore, file: CoalitionFile) -> dict[bytes, CoalitionFile]:
     """By draft id, the home's `file` with each proposal that follows its last epoch. Runs in the worker's thread."""
     newest = file.epochs[-1].id if file.epochs else None
-    drafts = (draft for draft in core.choosing.drafts if draft.verified.body.previous == newest)
+    drafts = (draft for draft in core.epoch_chooser.drafts if draft.verified.body.previous == newest)
     return {draft.record.id: _build_file_with_draft(core, file, draft) for draft in drafts}
 
 
 def _build_file_with_draft(core: CoalitionCore, file: CoalitionFile, draft: EpochDraft) -> CoalitionFile:
-    body, signed = draft.verified.body, core.choosing.get_invitee_records(draft.record.id)
+    body, invitee_records = draft.verified.body, core.epoch_chooser.get_invitee_records(draft.record.id)
     records = {
-        record.id: record for record in (*file.records, *signed, *core.holdings.list_governing_records(body))
+        record.id: record
+        for record in (*file.records, *invitee_records, *core.record_set.list_governing_records(body))
     }
-    listed = {entry.id: entry for entry in file.members}
+    member_entries = {entry.id: entry for entry in file.members}
     for member in body.members:
         nodes = (
-            listed[member.id].nodes if member.id in listed else _build_invitee_node_entries(signed, member.id)
+            member_entries[member.id].nodes
+            if member.id in member_entries
+            else _build_invitee_node_entries(invitee_records, member.id)
         )
-        listed[member.id] = MemberEntry(member.id, member.keys, member.namespaces, nodes)
+        member_entries[member.id] = MemberEntry(member.id, member.keys, member.namespaces, nodes)
     return CoalitionFile(
-        file.name, draft.started, tuple(listed.values()), tuple(records.values()), draft.record
+        file.name, draft.started, tuple(member_entries.values()), tuple(records.values()), draft.record
     )
 
 
@@ -84,27 +87,27 @@ def sync_proposal_files(home: NodeDirectory, files: Mapping[bytes, CoalitionFile
     signed: list[SignedRecord] = []
     for draft, file in files.items():
         path = get_proposal_path(home, draft)
-        united = _merge_with_saved_proposal(_try_read_proposal(path), file)
-        if united.draft is not None and file.draft is not None and united.draft != file.draft:
-            signed.append(united.draft)
-        if united != _try_read_proposal(path):
-            write_coalition_file(path, united)
-    kept = {get_proposal_path(home, draft) for draft in files}
-    for path in set(home.proposals.glob("*.toml")) - kept:
+        merged = _merge_with_saved_proposal(_try_read_proposal(path), file)
+        if merged.draft is not None and file.draft is not None and merged.draft != file.draft:
+            signed.append(merged.draft)
+        if merged != _try_read_proposal(path):
+            write_coalition_file(path, merged)
+    current_paths = {get_proposal_path(home, draft) for draft in files}
+    for path in set(home.proposals.glob("*.toml")) - current_paths:
         path.unlink(missing_ok=True)
     return signed
 
 
-def _merge_with_saved_proposal(known: CoalitionFile | None, file: CoalitionFile) -> CoalitionFile:
+def _merge_with_saved_proposal(saved: CoalitionFile | None, file: CoalitionFile) -> CoalitionFile:
     """The file with the signatures, records and addresses that an earlier copy has beyond it."""
-    if known is None or known.draft is None or file.draft is None or known.draft.id != file.draft.id:
+    if saved is None or saved.draft is None or file.draft is None or saved.draft.id != file.draft.id:
         return file
     members = {entry.id: entry for entry in file.members}
-    for entry in known.members:
+    for entry in saved.members:
         if entry.id in members and len(entry.nodes) >= len(members[entry.id].nodes):
             members[entry.id] = replace(members[entry.id], nodes=entry.nodes)
-    records = {record.id: record for record in (*file.records, *known.records)}
-    draft = merge_signatures(file.draft, known.draft)
+    records = {record.id: record for record in (*file.records, *saved.records)}
+    draft = merge_signatures(file.draft, saved.draft)
     return replace(file, members=tuple(members.values()), records=tuple(records.values()), draft=draft)
 
 
@@ -124,8 +127,8 @@ def resume_proposals(core: CoalitionCore, home: NodeDirectory) -> None:
         file = _try_read_proposal(path)
         if file is None or file.draft is None:
             continue
-        newcomers = get_new_members(file)
+        invitees = get_new_members(file)
         try:
-            core.choosing.add_draft(file.draft, [r for r in file.records if r.header.member in newcomers])
+            core.epoch_chooser.add_draft(file.draft, [r for r in file.records if r.header.member in invitees])
         except (VerificationError, DecodeError) as exc:
             log.info("proposal_over", file=path.name, detail=str(exc))

@@ -50,17 +50,17 @@ from comity.node.signing.credentials import generate_sequence_number
 from comity.node.store.history import open_history
 from comity.protocol.bodies.governance import Credential, Suspension
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.value_obligations import LISTS
+from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.protocol.errors import ComityError
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 from comity.protocol.serialization.verified import VerifiedRecord
 
-_MEMORY_LOST: Final = (
+_POOLING_HISTORY_LOST_MESSAGE: Final = (
     "The history of earlier responses to pooled queries has been lost. Run `comity offer` to see how to"
     " continue."
 )
-_CODE_UNDONE: Final = (
+_CODE_REVIEWS_LOST_MESSAGE: Final = (
     " Earlier code reviews, and authorship records signed by people, are no longer valid in that coalition"
     " and must be signed again."
 )
@@ -128,52 +128,54 @@ def build_restore_report(home: NodeDirectory) -> RestoreReport:
     if not restores:
         return RestoreReport()
     config, last = read_config(home.config), find_unconfirmed_restore(restores)
-    held, unread = list[tuple[JoinedCoalition, RecordSet]](), list[str]()
+    record_sets, read_errors = list[tuple[JoinedCoalition, RecordSet]](), list[str]()
     for membership in list_memberships(home):
         try:
-            held.append((membership, _load_record_set(membership, config)))
+            record_sets.append((membership, _load_record_set(membership, config)))
         except ComityError as exc:
-            unread.append(
+            read_errors.append(
                 f"The lists and credentials for {membership.file.name} could not be listed:"
                 f" {str(exc).removesuffix('.')}."
             )
-    taken = index_revocations_by_key((holdings for _, holdings in held), config.member)
-    present = [(place, holdings) for place, holdings in held if place.belonging.part == "member"]
-    listed = [
-        AffectedCredential(record.id.hex(), record.body.subject, place.file.name, state)
-        for place, holdings in present
-        for record in holdings.list_by_type(Credential)
-        if record.member == config.member
-        and (state := _get_credential_state_after_restore(restores, taken, holdings, record))
+    revocations = index_revocations_by_key((record_set for _, record_set in record_sets), config.member)
+    present = [
+        (coalition, record_set) for coalition, record_set in record_sets if coalition.summary.part == "member"
     ]
-    listed.sort(key=lambda credential: (credential.subject, credential.coalition))
-    taken_back = [credential for credential in listed if credential.state != "waits"]
+    affected = [
+        AffectedCredential(record.id.hex(), record.body.subject, coalition.file.name, state)
+        for coalition, record_set in present
+        for record in record_set.list_by_type(Credential)
+        if record.member == config.member
+        and (state := _get_credential_state_after_restore(restores, revocations, record_set, record))
+    ]
+    affected.sort(key=lambda credential: (credential.subject, credential.coalition))
+    taken_back = [credential for credential in affected if credential.state != "waits"]
     if last is None:
         return RestoreReport(taken_back=taken_back)
-    lists = {name for _, holdings in present for name in _iter_filter_list_ids(holdings, config.member)}
+    lists = {name for _, record_set in present for name in _iter_filter_list_ids(record_set, config.member)}
     rules = [
         (
-            f"{place.file.name} is using the rules from epoch {holdings.epoch.number}"
-            f" ({format_utc_timestamp(holdings.epoch.body.started)}). Republish any changes that you made after that."
+            f"{coalition.file.name} is using the rules from epoch {record_set.epoch.number}"
+            f" ({format_utc_timestamp(record_set.epoch.body.started)}). Republish any changes that you made after that."
         )
-        + (_CODE_UNDONE if holdings.edition >= Edition.FOURTH else "")
-        for place, holdings in present
-        if len(holdings.epoch.members) == 1 and holdings.epoch.body.started <= last.at
+        + (_CODE_REVIEWS_LOST_MESSAGE if record_set.edition >= Edition.FOURTH else "")
+        for coalition, record_set in present
+        if len(record_set.epoch.members) == 1 and record_set.epoch.body.started <= last.at
     ]
     return RestoreReport(
-        _find_lists_on_hold([place for place, _ in held], config, last, lists),
-        [credential for credential in listed if credential.state == "waits"],
+        _find_lists_on_hold([coalition for coalition, _ in record_sets], config, last, lists),
+        [credential for credential in affected if credential.state == "waits"],
         taken_back,
         [
             describe_restore(last),
             *rules,
-            *unread,
-            *([_MEMORY_LOST] if any(home.pooling.glob("*.offer")) else []),
+            *read_errors,
+            *([_POOLING_HISTORY_LOST_MESSAGE] if any(home.pooling.glob("*.offer")) else []),
         ],
         [
             replace(share, partitioning=None)
-            for place in home.list_coalitions()
-            for share in read_shares(place).values()
+            for coalition in home.list_coalitions()
+            for share in read_shares(coalition).values()
             if share.to
         ],
     )
@@ -181,13 +183,13 @@ def build_restore_report(home: NodeDirectory) -> RestoreReport:
 
 def _load_record_set(membership: JoinedCoalition, config: Config) -> RecordSet:
     """The rules of a coalition, and its credentials with their revocations and suspensions."""
-    file, holdings = membership.file, RecordSet(ENGINES, examines=False)
+    file, record_set = membership.file, RecordSet(ENGINES, examines=False)
     for epoch in file.epochs:
-        holdings.adopt_epoch(epoch, None, file.get_records_by_kind("commit"))
-    holdings.admit(record for record in file.records if record.header.kind != "epoch")
+        record_set.adopt_epoch(epoch, None, file.get_records_by_kind("commit"))
+    record_set.admit(record for record in file.records if record.header.kind != "epoch")
     path = membership.home.resolve_store_path(config.store)
     if path.exists():
-        with open_history(path, holdings.epoch.coalition) as store:
+        with open_history(path, record_set.epoch.coalition) as store:
             own = {
                 r.id: r
                 for r in store.list_governance_records("credential")
@@ -196,43 +198,43 @@ def _load_record_set(membership: JoinedCoalition, config: Config) -> RecordSet:
             adverse = store.list_governance_records("revocation", "suspension")
             against = (record for record in adverse if not own.keys().isdisjoint(record.header.subject))
             rules = store.list_governance_records("taxonomy", "policy")
-            holdings.admit(record.to_signed_record() for record in (*rules, *own.values(), *against))
-    return holdings
+            record_set.admit(record.to_signed_record() for record in (*rules, *own.values(), *against))
+    return record_set
 
 
 def _get_credential_state_after_restore(
     restores: Sequence[RestoreEntry],
-    taken: RevocationsByKey,
-    holdings: RecordSet,
+    revocations: RevocationsByKey,
+    record_set: RecordSet,
     record: VerifiedRecord[Credential],
 ) -> Literal["", "waits", "revoked", "suspended"]:
-    """As `ListedCredential.state`; empty if the restore changes nothing for a credential."""
-    links, at, last = get_credential_chain(record.id, holdings), now(), find_unconfirmed_restore(restores)
+    """As `AffectedCredential.state`; empty if the restore changes nothing for a credential."""
+    links, at, last = get_credential_chain(record.id, record_set), now(), find_unconfirmed_restore(restores)
     against = [
         adverse.body
         for link in links
-        for adverse, target in taken.get(link.body.key, ())
+        for adverse, target in revocations.get(link.body.key, ())
         if target.id == link.id
     ]
-    end = record.body.not_after
-    if at >= end or any(not isinstance(body, Suspension) or body.until >= end for body in against):
+    expires_at = record.body.not_after
+    if at >= expires_at or any(
+        not isinstance(body, Suspension) or body.until >= expires_at for body in against
+    ):
         return ""
-    if state := infer_revocation_status(restores, taken, holdings, record, at):
+    if state := infer_revocation_status(restores, revocations, record_set, record, at):
         return state
     return "waits" if last is not None and any(map(last.needs_confirmation, links)) else ""
 
 
-def _iter_filter_list_ids(holdings: RecordSet, member: str) -> Iterator[str]:
+def _iter_filter_list_ids(record_set: RecordSet, member: str) -> Iterator[str]:
     """The whole ids of the lists that the policies of a coalition name."""
-    if (governance := holdings.get_governance()) is None:
+    if (governance := record_set.get_governance()) is None:
         return
-    for bundle in governance.bundles:
-        for demand in list_rule_obligations(
-            bundle.policy.rules, PolicyNames.from_policy(bundle.policy, None)
-        ):
-            if demand.obligation.code in LISTS:
+    for bundle in governance.policies:
+        for entry in list_rule_obligations(bundle.policy.rules, PolicyNames.from_policy(bundle.policy, None)):
+            if entry.obligation.code in LIST_FILTERS:
                 yield AssetName.from_user_input(
-                    str(demand.obligation.parameters.get("list")), member, holdings.domains
+                    str(entry.obligation.parameters.get("list")), member, record_set.domains
                 ).id
 
 
@@ -254,19 +256,19 @@ def _find_lists_on_hold(
     return sorted(asset for asset, is_renewed in is_new.items() if not is_renewed)
 
 
-def format_revocation_command(home: NodeDirectory, listed: AffectedCredential) -> str:
+def format_revocation_command(home: NodeDirectory, affected: AffectedCredential) -> str:
     """The command that signs the lost record about a credential again, so that partners and reports have it."""
-    if listed.state == "suspended":
-        return f"comity agent suspend {quote_for_shell(listed.subject)} --home {home.quoted_path}"
-    where = f"--coalition {quote_for_shell(listed.coalition)} --home {home.quoted_path}"
+    if affected.state == "suspended":
+        return f"comity agent suspend {quote_for_shell(affected.subject)} --home {home.quoted_path}"
+    options = f"--coalition {quote_for_shell(affected.coalition)} --home {home.quoted_path}"
     if not (home.get_key_path(ORGANIZATION_KEY).exists() or home.devices.exists()):
-        where += " --organization-key FILE"
-    return f"comity credential revoke {listed.credential[:16]} {where}"
+        options += " --organization-key FILE"
+    return f"comity credential revoke {affected.credential[:16]} {options}"
 
 
-def check_restore(examined: DoctorContext) -> Iterator[DoctorFinding]:
+def check_restore(context: DoctorContext) -> Iterator[DoctorFinding]:
     """The doctor's check: warn of a restore that the operator has not confirmed, and of everything that waits."""
-    home, pending = NodeDirectory(examined.home.path), None
+    home, pending = NodeDirectory(context.home.path), None
     with suppress(ComityError):
         pending = build_restore_report(home)
     if pending is None:
@@ -282,16 +284,16 @@ def check_restore(examined: DoctorContext) -> Iterator[DoctorFinding]:
         )
         yield build_warning_finding("restore", text, command, about=name)
     for credential in (*pending.credentials, *pending.taken_back):
-        named = f"credential {credential.credential[:16]} in {credential.coalition}"
+        label = f"credential {credential.credential[:16]} in {credential.coalition}"
         if credential.state == "waits":
             text = (
-                f"The {named} may have been revoked or suspended after the backup was taken. It is on hold"
+                f"The {label} may have been revoked or suspended after the backup was taken. It is on hold"
                 " until you reissue it or confirm the restore."
             )
             yield build_warning_finding("restore", text, command, about=credential.subject)
         else:
             text = (
-                f"This node treats the {named} as {credential.state}, but the record of that change was lost"
+                f"This node treats the {label} as {credential.state}, but the record of that change was lost"
                 " in that coalition."
             )
             yield build_warning_finding(

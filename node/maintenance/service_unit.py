@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Final
 
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.private_files import PUBLIC, write_file
+from comity.node.node_dir.private_files import WORLD_READABLE, write_file
 
-UNIT: Final = "comity-node.service"
+UNIT_FILE_NAME: Final = "comity-node.service"
 SYSTEM_UNITS: Final = Path("/etc/systemd/system")
 
 
@@ -26,7 +26,7 @@ def write_service_unit(home: NodeDirectory) -> Path | None:
     user = _find_user_name() if sys.platform == "linux" else None
     if user is None:
         return None
-    text = resources.files("comity.node.maintenance").joinpath(UNIT).read_text(encoding="utf-8")
+    text = resources.files("comity.node.maintenance").joinpath(UNIT_FILE_NAME).read_text(encoding="utf-8")
     folder = _quote_for_systemd(home.path.absolute())
     program = Path(sys.executable).with_name("comity")
     for before, after in (
@@ -40,11 +40,11 @@ def write_service_unit(home: NodeDirectory) -> Path | None:
     ):
         if before not in text:
             raise AssertionError(
-                f"the systemd unit template {UNIT} doesn't contain the expected text {before!r}"
+                f"the systemd unit template {UNIT_FILE_NAME} doesn't contain the expected text {before!r}"
             )
         text = text.replace(before, after, 1)
-    path = home.path / UNIT
-    write_file(path, text.encode(), mode=PUBLIC)
+    path = home.path / UNIT_FILE_NAME
+    write_file(path, text.encode(), mode=WORLD_READABLE)
     return path
 
 

@@ -30,7 +30,7 @@ FAMILIES: Final[Mapping[Family, str]] = {
     "bridge": "why Comity stopped a step in the process that handles the data",
 }
 """The question that the codes of a family answer."""
-NEAR_MAX: Final = 3
+SUGGESTIONS_MAX: Final = 3
 """Suggestions for an unknown code."""
 
 
@@ -69,25 +69,25 @@ class CatalogEntry:
 @cache
 def load_catalog() -> Mapping[str, tuple[CatalogEntry, ...]]:
     """Each code with its texts, one for each family that has the code, in the order of the families."""
-    written = json.loads(Path(__file__).with_name("causes.json").read_bytes())
-    listed = [CatalogEntry(**fields) for fields in written]
+    raw_entries = json.loads(Path(__file__).with_name("causes.json").read_bytes())
+    entries = [CatalogEntry(**fields) for fields in raw_entries]
     order = list(FAMILIES)
     by_code: dict[str, tuple[CatalogEntry, ...]] = {}
-    for page in sorted(listed, key=lambda page: (page.code, order.index(page.family))):
-        by_code[page.code] = (*by_code.get(page.code, ()), page)
+    for entry in sorted(entries, key=lambda entry: (entry.code, order.index(entry.family))):
+        by_code[entry.code] = (*by_code.get(entry.code, ()), entry)
     return by_code
 
 
 def find_catalog_entry(code: str, *families: Family) -> CatalogEntry | None:
     """The texts of a code in the first of these families that has it; None for a code of a policy."""
-    listed = {page.family: page for page in load_catalog().get(code, ())}
-    return next((listed[family] for family in families or FAMILIES if family in listed), None)
+    entries = {entry.family: entry for entry in load_catalog().get(code, ())}
+    return next((entries[family] for family in families or FAMILIES if family in entries), None)
 
 
 def suggest_similar_codes(code: str) -> tuple[str, ...]:
     """Codes with a similar spelling, and codes that contain the given text."""
     import difflib
 
-    within = [known for known in load_catalog() if code and code in known]
-    close = difflib.get_close_matches(code, list(load_catalog()), n=NEAR_MAX)
-    return tuple(dict.fromkeys([*close, *within]))[:NEAR_MAX]
+    containing = [known for known in load_catalog() if code and code in known]
+    close = difflib.get_close_matches(code, list(load_catalog()), n=SUGGESTIONS_MAX)
+    return tuple(dict.fromkeys([*close, *containing]))[:SUGGESTIONS_MAX]

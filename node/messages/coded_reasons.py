@@ -18,15 +18,17 @@ from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import NAME_BYTES_MAX
 from comity.protocol.serialization.name_escaping import escape_column_name, unescape_asset_names
 
-_NONE: Final[Mapping[str, str]] = MappingProxyType({})
+_NO_MESSAGES: Final[Mapping[str, str]] = MappingProxyType({})
 ROWS_BY_MISSING: Final = "rows_by_missing"
 """The only cause that names a rule and is not the reason of that rule: the policy cannot be carried out."""
 
 
-def convert_obligation_to_reason(term: Obligation) -> CodedReason:
-    parameters = dict(term.parameters)
+def convert_obligation_to_reason(obligation: Obligation) -> CodedReason:
+    parameters = dict(obligation.parameters)
     return CodedReason(
-        term.code, parameters, message=unescape_asset_names(format_obligation(term.code, parameters))
+        obligation.code,
+        parameters,
+        message=unescape_asset_names(format_obligation(obligation.code, parameters)),
     )
 
 
@@ -37,15 +39,15 @@ def convert_need_to_reason(need: Need) -> CodedReason:
     )
 
 
-def convert_cause_to_reason(cause: Cause, sentences: Mapping[str, str] = _NONE) -> CodedReason:
+def convert_cause_to_reason(cause: Cause, sentences: Mapping[str, str] = _NO_MESSAGES) -> CodedReason:
     """A cause with its sentence. The policy's `sentences`, by rule id, come before those of causes.json."""
     parameters = dict(cause.parameters)
-    sentence = "" if cause.code == ROWS_BY_MISSING else sentences.get(cause.rule, "")
-    sentence = sentence or unescape_asset_names(format_cause(cause.code, parameters))
+    message = "" if cause.code == ROWS_BY_MISSING else sentences.get(cause.rule, "")
+    message = message or unescape_asset_names(format_cause(cause.code, parameters))
     if "column_classes" in parameters:
-        sentence = sentence or "a rule does not allow these columns in this asset"
-        sentence = f"{sentence} ({_describe_class_origins(parameters)})"
-    return CodedReason(cause.code, parameters, cause.rule, sentence)
+        message = message or "a rule does not allow these columns in this asset"
+        message = f"{message} ({_describe_class_origins(parameters)})"
+    return CodedReason(cause.code, parameters, cause.rule, message)
 
 
 def _describe_class_origins(parameters: Mapping[str, int | str]) -> str:
@@ -56,7 +58,7 @@ def _describe_class_origins(parameters: Mapping[str, int | str]) -> str:
     return f"{phrase}, inherited from {origins or 'its inputs'}"
 
 
-def require_valid_code(what: str, text: str) -> None:
+def require_valid_code(label: str, text: str) -> None:
     """Refuse a text that is not a code, in words for the person who typed it.
 
     Raises:
@@ -64,13 +66,13 @@ def require_valid_code(what: str, text: str) -> None:
     """
     if re.fullmatch(r"[a-z][a-z0-9_]{0,63}", text) is None:
         error = (
-            f"{what.capitalize()} {text!r:.80} is not a valid code. Use up to 64 lowercase letters, digits,"
+            f"{label.capitalize()} {text!r:.80} is not a valid code. Use up to 64 lowercase letters, digits,"
             " and underscores, starting with a letter, such as row_count_wrong."
         )
         raise RequestRefusedError("form_invalid", error, 422)
 
 
-def convert_reason_to_cause(term: CodedReason) -> Cause:
+def convert_reason_to_cause(reason: CodedReason) -> Cause:
     """Convert a reason that a program gives to this node into the cause for a record, with at most eight parameters.
 
     A parameter may be the name of a column, with line breaks and longer than a cause can hold. It is then shortened.
@@ -78,16 +80,16 @@ def convert_reason_to_cause(term: CodedReason) -> Cause:
     Raises:
         Refused: `form_invalid`.
     """
-    require_valid_code("the cause", term.code)
+    require_valid_code("the cause", reason.code)
     parameters = {
         name: escape_column_name(value)[:NAME_BYTES_MAX] if isinstance(value, str) else value
-        for name, value in list(term.parameters.items())[:8]
+        for name, value in list(reason.parameters.items())[:8]
     }
-    raw = {"code": term.code, "rule": term.rule, "parameters": parameters}
+    raw = {"code": reason.code, "rule": reason.rule, "parameters": parameters}
     try:
         return msgspec.convert(raw, Cause, strict=True)
     except msgspec.ValidationError as exc:
-        raise RequestRefusedError("form_invalid", f"Invalid cause {term.code[:64]!r}: {exc}", 422) from exc
+        raise RequestRefusedError("form_invalid", f"Invalid cause {reason.code[:64]!r}: {exc}", 422) from exc
 
 
 def build_governance_summary(state: GovernanceState) -> GovernanceSummary:
@@ -99,5 +101,5 @@ def build_governance_summary(state: GovernanceState) -> GovernanceSummary:
         weight=state.weight,
         data_classes=list(state.data_classes),
         authority_classes=list(state.authority_classes),
-        restrictions=[convert_obligation_to_reason(term) for term in state.restrictions],
+        restrictions=[convert_obligation_to_reason(obligation) for obligation in state.restrictions],
     )

@@ -13,7 +13,7 @@ def _parse_command_list(text: str) -> frozenset[str]:
     return frozenset(" ".join(command.split()) for command in text.split(","))
 
 
-NEED_COALITION: Final = _parse_command_list(
+COMMANDS_NEEDING_COALITION: Final = _parse_command_list(
     """audit, usage, node prune, coalition admit, coalition dismiss, coalition leave, coalition rekey, coalition roots,
     coalition show, coalition create-successor, coalition upgrade, coalition withdraw, credential issue, lineage link,
     lineage export, lineage show, owner-policy publish, policy publish, policy review, policy test, preview accept,
@@ -21,7 +21,7 @@ NEED_COALITION: Final = _parse_command_list(
     transition publish, transition withdraw, verification list, verification withdraw, waive"""
 )
 """Commands that may have to be told which coalition is meant. Commands that act in all coalitions are not listed."""
-LOOKING: Final = _parse_command_list(
+READ_ONLY_COMMANDS: Final = _parse_command_list(
     """audit, usage, uses, waiting, why, withheld, agent list, agent show, code list, code show, coalition list,
     coalition proposals, coalition roots, coalition show, credential list, credential revocations, decision list,
     decision show, intent explain, intent list, intent show, lineage export, lineage show, node doctor, node status,
@@ -29,19 +29,19 @@ LOOKING: Final = _parse_command_list(
     policy test, record show, release list, transition list, verification list, worker list"""
 )
 """Commands that only read. If there is no home, they use the local node of the current folder."""
-ACTING: Final = (NEED_COALITION - LOOKING) | _parse_command_list(
+COMMANDS_NEEDING_HOME: Final = (COMMANDS_NEEDING_COALITION - READ_ONLY_COMMANDS) | _parse_command_list(
     """approve, ticket, agent narrow, agent resume, agent suspend, credential revoke, intent withdraw,
     verification publish, code author, code review, code withdraw, invalidate"""
 )
 """Commands that have to be told the home of a local node."""
 
 _COMMAND: Final = re.compile(r"(?<![^\s`(])comity ([a-z-]+)( [a-z-]+)?(?![\w/])")
-_END: Final = re.compile(r"[`\n]| comity ")
+_COMMAND_END: Final = re.compile(r"[`\n]| comity ")
 
 
 def add_coalition_option(text: str, label: str) -> str:
     """Add `--coalition LABEL` to each command in a text that needs it."""
-    return add_option_to_commands(text, NEED_COALITION, "--coalition", lambda: label)
+    return add_option_to_commands(text, COMMANDS_NEEDING_COALITION, "--coalition", lambda: label)
 
 
 def add_option_to_commands(
@@ -50,8 +50,10 @@ def add_option_to_commands(
     """Add an option to some commands in a text, unless they have it. Nothing is added if its value is empty."""
 
     def insert_option(match: re.Match[str]) -> str:
-        name = next((words for words in (match[1] + (match[2] or ""), match[1]) if words in commands), "")
-        rest = _END.split(text[match.end() :], maxsplit=1)[0]
+        name = next(
+            (candidate for candidate in (match[1] + (match[2] or ""), match[1]) if candidate in commands), ""
+        )
+        rest = _COMMAND_END.split(text[match.end() :], maxsplit=1)[0]
         if not name or f" {option} " in rest or not (argument := value()):
             return match[0]
         return f"comity {name} {option} {quote_for_shell(argument)}{match[0].removeprefix(f'comity {name}')}"

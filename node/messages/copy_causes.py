@@ -6,21 +6,23 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from comity.attestation.state_machines.releases import ReleaseNeeds
-from comity.node.client.governance_schemas import EVERYBODY
+from comity.node.client.governance_schemas import ALL_MEMBERS
 from comity.node.client.reason_schemas import CodedReason
 from comity.node.messages.escaping import quote_for_shell
-from comity.node.messages.pooled import UNTIL_COLLECTED, suggest_rerunning_query
+from comity.node.messages.pooled import PENDING_RESPONSE_HINT, suggest_rerunning_query
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.pooling.records import is_pooled_query_pattern, is_site_response_asset
 from comity.protocol.serialization.name_escaping import add_indefinite_article
 
-_UNTIL_COPIED: Final = (
+_PENDING_COPY_HINT: Final = (
     "this version is not shared with the partner through your node. If you publish it to a bucket or directory, the"
     " project's comity_copies sensor copies it within a minute. If no copy appears, check that the Dagster daemon and"
     " the sensor are running and that no other coalition is blocking the copy. Without Dagster, call"
     " Files.copy_approved"
 )
-OUT_OF_DATE_WORDS: Final = "it is out of date because a consent or opt-out list changed after it was created"
+OUT_OF_DATE_MESSAGE: Final = (
+    "it is out of date because a consent or opt-out list changed after it was created"
+)
 
 
 def describe_pending_copy(asset: str, *, is_shared: bool) -> str:
@@ -29,7 +31,7 @@ def describe_pending_copy(asset: str, *, is_shared: bool) -> str:
             "the partner's steps can fetch this version within seconds. If they cannot, run `comity share` to see what"
             " is missing"
         )
-    return UNTIL_COLLECTED if is_site_response_asset(asset) else _UNTIL_COPIED
+    return PENDING_RESPONSE_HINT if is_site_response_asset(asset) else _PENDING_COPY_HINT
 
 
 def suggest_rematerialization(asset: str, state: str) -> str:
@@ -45,12 +47,12 @@ def explain_canceled_copy(
     body: MaterializationRecord, member: str, state: str, reason: str, *, is_result: bool
 ) -> CodedReason:
     """Why a version will not be copied: it is `declined` or `outdated`."""
-    approved = (
+    approval_text = (
         " and get the new version approved" if is_result and not is_site_response_asset(body.asset) else ""
     )
     text = (
         f"{_format_version(body)} will not be copied: {reason}."
-        f" {suggest_rematerialization(body.asset, state)}{approved}"
+        f" {suggest_rematerialization(body.asset, state)}{approval_text}"
     )
     code = "copy_declined" if state == "declined" else "copy_outdated"
     return CodedReason(code, {"asset": body.asset, "member": member}, message=text)
@@ -59,9 +61,9 @@ def explain_canceled_copy(
 def explain_pending_copy(asset: str, *, is_result: bool) -> CodedReason:
     """Why a copy that is cleared is not made yet."""
     if is_site_response_asset(asset):
-        return CodedReason("copy_due", message=UNTIL_COLLECTED)
+        return CodedReason("copy_due", message=PENDING_RESPONSE_HINT)
     if is_result:
-        return CodedReason("copy_due", message=f"the copy is approved, but {_UNTIL_COPIED}")
+        return CodedReason("copy_due", message=f"the copy is approved, but {_PENDING_COPY_HINT}")
     return CodedReason(
         "copy_due",
         message="the copy is no longer blocked and will be made by the next run that reads or writes the asset",
@@ -87,7 +89,7 @@ def explain_exclusion(
         source: the owner's restricted asset, or an empty string if this node has lost the owner's lists.
         is_member: whether `member` belongs to the owner's coalition. Otherwise, only `--to '*'` can cover it.
     """
-    recipient = quote_for_shell(member if is_member else EVERYBODY)
+    recipient = quote_for_shell(member if is_member else ALL_MEMBERS)
     command = (
         f"comity release approve {quote_for_shell(asset)} --to {recipient} --coalition"
         f" {quote_for_shell(coalition)}"
@@ -103,9 +105,10 @@ def explain_exclusion(
 
 def explain_no_common_coalition(asset: str, member: str, coalitions: Sequence[str]) -> CodedReason:
     """Why a copy is not made: its sidecar would show the records of a coalition to somebody outside of it."""
-    whom = "your partners" if member == EVERYBODY else member
+    recipient_text = "your partners" if member == ALL_MEMBERS else member
     message = (
-        f"this version of {asset} is not recorded in any coalition that includes {whom}. Add the asset to the policy of"
+        f"this version of {asset} is not recorded in any coalition that includes {recipient_text}."
+        " Add the asset to the policy of"
         " a coalition that does"
     )
     if coalitions:
@@ -122,28 +125,28 @@ def _format_version(body: MaterializationRecord) -> str:
 
 
 def explain_missing_permissions(
-    asset: str, member: str, lacks: ReleaseNeeds, coalition: str = ""
+    asset: str, member: str, missing: ReleaseNeeds, coalition: str = ""
 ) -> Iterator[CodedReason]:
     """The permissions that a copy for a member lacks, and what would help."""
-    to = "every member" if member == EVERYBODY else member
-    about: dict[str, int | str] = {"asset": asset, "member": member}
-    for name in lacks.withheld:
+    to = "every member" if member == ALL_MEMBERS else member
+    parameters: dict[str, int | str] = {"asset": asset, "member": member}
+    for name in missing.withheld:
         data = f"data classified as {name}" if name else "unclassified data"
         policy = f"the {coalition} policy" if coalition else "the policy"
         text = f"{policy} does not release {data} to {to}. To allow this, the members can add a `[[releases]]` entry"
-        yield CodedReason("copy_not_released", {**about, "data_class": name}, message=text)
+        yield CodedReason("copy_not_released", {**parameters, "data_class": name}, message=text)
     command = f"comity release approve {quote_for_shell(asset)} --to {quote_for_shell(member)}"
     command += f" --coalition {quote_for_shell(coalition)}" if coalition else ""
-    for name in lacks.approvals:
-        how_often = " for each version" if name in lacks.each_version else ""
+    for name in missing.approvals:
+        how_often = " for each version" if name in missing.each_version else ""
         text = (
             f"sending a copy to {to} requires approval from {add_indefinite_article(name)}{how_often}. To approve, run"
             f" `{command} --key KEY --credential CREDENTIAL`"
         )
-        yield CodedReason("copy_not_approved", {**about, "class": name}, message=text)
-    for owner in lacks.owners:
+        yield CodedReason("copy_not_approved", {**parameters, "class": name}, message=text)
+    for owner in missing.owners:
         text = (
             f"{owner} owns part of the data and has not consented to sending a copy to {to}. Ask {owner} to run"
             f" `{command}`"
         )
-        yield CodedReason("copy_not_agreed", {**about, "owner": owner}, message=text)
+        yield CodedReason("copy_not_agreed", {**parameters, "owner": owner}, message=text)

@@ -22,9 +22,9 @@ inherent vowels of Khmer, joiners and variation selectors. They have Unicode's p
 _BLANK: Final = "\u2800\U00013441\U00013442\U00016fe4\U0001d159"
 """Signs without that property whose glyph is empty by their name in UnicodeData.txt: Braille pattern blank, full and
 half blank of Egyptian hieroglyphs, filler of Khitan small script, null notehead."""
-_UNSEEN: Final = re.compile(f"[{_IGNORABLE}{_BLANK}]")
-_DOUBTED: Final = re.compile(r"[^ -~]")
-_PLAIN: Final = re.compile(r"[A-Za-z0-9_./:@+=~-]+")
+_INVISIBLE: Final = re.compile(f"[{_IGNORABLE}{_BLANK}]")
+_NOT_PRINTABLE_ASCII: Final = re.compile(r"[^ -~]")
+_PLAIN_TOKEN: Final = re.compile(r"[A-Za-z0-9_./:@+=~-]+")
 _SPACES: Final = re.compile(r"  +")
 
 
@@ -38,12 +38,12 @@ def escape_invisible(text: str) -> str:
     text = unescape_asset_names(text)
     if is_visible(text):
         return text
-    return _DOUBTED.sub(_escape_character, text)
+    return _NOT_PRINTABLE_ASCII.sub(_escape_character, text)
 
 
 def is_visible(text: str) -> bool:
     """Return whether every character can be seen, or is the space."""
-    return text.isprintable() and _UNSEEN.search(text) is None
+    return text.isprintable() and _INVISIBLE.search(text) is None
 
 
 def escape_inline(text: str) -> str:
@@ -56,10 +56,10 @@ def escape_inline(text: str) -> str:
 
 def quote_if_needed(text: str) -> str:
     """Return a free text for use among others: a plain word as it is, any other text in quotes that show its end."""
-    if _PLAIN.fullmatch(text):
+    if _PLAIN_TOKEN.fullmatch(text):
         return text
-    shown = escape_inline(text).replace('"', '\\"')
-    return f'"{shown}"'
+    escaped = escape_inline(text).replace('"', '\\"')
+    return f'"{escaped}"'
 
 
 def quote_for_shell(text: object) -> str:
@@ -95,4 +95,4 @@ def format_safe_json(value: Any, *, indent: int | None = None) -> str:
     if indent is None and is_visible(text):
         return text
     # The only line breaks in JSON are those between its lines.
-    return _DOUBTED.sub(_escape_json_character, text)
+    return _NOT_PRINTABLE_ASCII.sub(_escape_json_character, text)

@@ -6,13 +6,13 @@ from typing import Final
 
 from comity.protocol.pooling.records import ANSWER_TYPE, EXTRACT_TYPE, POOLED_TYPE, is_site_response_asset
 
-PADDED: Final = {
+PADDED_CONTENT_DESCRIPTIONS: Final = {
     ANSWER_TYPE: "a site response to a pooled query",
     POOLED_TYPE: "a pooled query result",
     EXTRACT_TYPE: "an extract of an offered table",
 }
 """By media type: the contents whose records have 0 rows and a padded size, whatever they hold."""
-UNTIL_COLLECTED: Final = (
+PENDING_RESPONSE_HINT: Final = (
     "the requester receives the response by rerunning the query, unless it conflicts with another response"
     " that is sent first"
 )

@@ -21,7 +21,7 @@ from comity.protocol.serialization.name_escaping import unescape_column_name
 
 Parameters = Mapping[str, ParameterValue]
 
-STANDINGS: Final = {
+STATUS_DESCRIPTIONS: Final = {
     "seen": "a partner submitted this intent, and this node has not received a decision for it",
     "asking": "the members are voting",
     "deferred": "a requirement, such as an approval, has not been met yet",
@@ -36,7 +36,7 @@ STANDINGS: Final = {
 }
 """The meaning of each standing. `stopped` is a permit under which nothing can begin any more."""
 
-NOT_COUNTED: Final = {
+INVALID_RECORD_REASONS: Final = {
     "another_intent": "it is for a different intent",
     "expired": "it has expired",
     "not_an_approval": "it was not signed with a person's own key and credential",
@@ -50,7 +50,7 @@ NOT_COUNTED: Final = {
     "withdrawn": "it was withdrawn, or the credential used to sign it was revoked",
 }
 """The reasons why an approval or another record does not count, by code."""
-_REVIEWER: Final = (" from {member}", " with the {class} authority class")
+_REVIEWER_TEMPLATES: Final = (" from {member}", " with the {class} authority class")
 """A rule may say either, both or neither of these about a review."""
 
 
@@ -59,34 +59,38 @@ def format_cause(code: str, parameters: Parameters) -> str:
 
     If the sentence names no asset, the version and the check that it is about follow in parentheses.
     """
-    page = find_catalog_entry(code, "cause", "node")
-    sentence = _fill_template(page.sentence, parameters) if page else ""
-    about = (
-        _format_version_and_check(parameters) if page and sentence and "{asset}" not in page.sentence else ""
+    entry = find_catalog_entry(code, "cause", "node")
+    message = _fill_template(entry.sentence, parameters) if entry else ""
+    subject = (
+        _format_version_and_check(parameters) if entry and message and "{asset}" not in entry.sentence else ""
     )
-    return f"{sentence} ({about})" if about else sentence
+    return f"{message} ({subject})" if subject else message
 
 
 def _format_version_and_check(parameters: Parameters) -> str:
     """Return the version and the check that the parameters name."""
-    shown = {name: escape_inline(str(value)) for name, value in parameters.items()}
-    slot = shown.get("asset", "") + (f"@{shown['partition']}" if shown.get("partition") else "")
-    generation = f"generation {shown['generation']}" if "generation" in shown else ""
-    check = f"check {shown['check']}" if "check" in shown else ""
-    return ", ".join(part for part in (slot, generation, check) if part)
+    escaped = {name: escape_inline(str(value)) for name, value in parameters.items()}
+    asset_partition = escaped.get("asset", "") + (
+        f"@{escaped['partition']}" if escaped.get("partition") else ""
+    )
+    generation = f"generation {escaped['generation']}" if "generation" in escaped else ""
+    check = f"check {escaped['check']}" if "check" in escaped else ""
+    return ", ".join(part for part in (asset_partition, generation, check) if part)
 
 
 def format_need(code: str, parameters: Parameters) -> str:
-    """Return the sentence of a need, which says what is missing. Empty in the same cases as `cause_sentence`."""
-    page = find_catalog_entry(code, "need")
-    whose = [_fill_template(template, parameters) for template in _REVIEWER if code == "code_review"]
-    by = f" by someone{''.join(whose)}" if any(whose) else ""
-    return _fill_template(page.sentence, parameters) + by if page else ""
+    """Return the sentence of a need, which says what is missing. Empty in the same cases as `format_cause`."""
+    entry = find_catalog_entry(code, "need")
+    reviewer_phrases = [
+        _fill_template(template, parameters) for template in _REVIEWER_TEMPLATES if code == "code_review"
+    ]
+    reviewer_text = f" by someone{''.join(reviewer_phrases)}" if any(reviewer_phrases) else ""
+    return _fill_template(entry.sentence, parameters) + reviewer_text if entry else ""
 
 
 def format_obligation(code: str, parameters: Parameters) -> str:
-    """Return the sentence of an obligation: what the step must do. Empty in the same cases as `cause_sentence`."""
-    page, parameters = find_catalog_entry(code, "obligation"), restore_column_names(parameters)
+    """Return the sentence of an obligation: what the step must do. Empty in the same cases as `format_cause`."""
+    entry, parameters = find_catalog_entry(code, "obligation"), restore_column_names(parameters)
     if code in VALUE_OBLIGATIONS:
         return escape_inline(describe_value_obligation(code, parameters))
     if code == "min_group_rows" and "columns" in parameters:
@@ -96,7 +100,7 @@ def format_obligation(code: str, parameters: Parameters) -> str:
             "filter out groups with fewer than {rows} distinct individuals ({distinct}), grouped by {column}"
         )
         return _fill_template(template, parameters)
-    return _fill_template(page.sentence, parameters) if page else ""
+    return _fill_template(entry.sentence, parameters) if entry else ""
 
 
 def restore_column_names(parameters: Parameters) -> dict[str, int | str]:
@@ -114,22 +118,24 @@ def format_remedy(need: CodedReason, intent: str) -> str:
 
     A voter has written the parameters. Each becomes one word of the shell, because people copy commands.
     """
-    page = find_catalog_entry(need.code, "need")
-    deed = _fill_template(page.deed, {**need.parameters, "intent": intent}, quote_for_shell) if page else ""
-    is_of_command = deed and need.code == "code_review" and need.parameters.get("of") == "command"
-    return f"{deed} --file INTENT_FILE --command 'THE COMMAND'" if is_of_command else deed
+    entry = find_catalog_entry(need.code, "need")
+    remedy = (
+        _fill_template(entry.deed, {**need.parameters, "intent": intent}, quote_for_shell) if entry else ""
+    )
+    is_command_review = remedy and need.code == "code_review" and need.parameters.get("of") == "command"
+    return f"{remedy} --file INTENT_FILE --command 'THE COMMAND'" if is_command_review else remedy
 
 
-TO_RECOGNISE: Final = (
+UNAPPROVED_CODE_REMEDY: Final = (
     "no publisher has approved this code and its packages yet. Run it in a preview, then run:"
     " comity preview accept NAME"
 )
 """How to meet the need of a higher tier if the context of the step was measured."""
 
 
-def describe_reason(term: CodedReason) -> str:
+def describe_reason(reason: CodedReason) -> str:
     """A term for people: its sentence with its rule, or its code with the parameters."""
-    return f"{term.message} [{term.rule}]" if term.message and term.rule else term.describe()
+    return f"{reason.message} [{reason.rule}]" if reason.message and reason.rule else reason.describe()
 
 
 def describe_obligation(obligation: CodedReason) -> str:
@@ -148,22 +154,22 @@ def describe_cause_with_columns(cause: CodedReason) -> str:
     return f"{describe_reason(cause)} (columns {', '.join(map(unescape_column_name, columns.split(',')))})"
 
 
-def format_example_lines(page: CatalogEntry) -> tuple[str, ...]:
+def format_example_lines(entry: CatalogEntry) -> tuple[str, ...]:
     """The lines in which commands show a cause or a need of this code; none for other families."""
-    parameters = dict(page.example)
-    if page.family == "cause":
-        term = CodedReason(page.code, parameters, message=format_cause(page.code, parameters))
-        return (f"because {describe_reason(term)}",)
-    if page.family == "need":
-        term = CodedReason(page.code, parameters, message=format_need(page.code, parameters))
-        deed = format_remedy(term, "INTENT")
-        return (f"needs {describe_reason(term)}", *((f"  {deed}",) if deed else ()))
+    parameters = dict(entry.example)
+    if entry.family == "cause":
+        reason = CodedReason(entry.code, parameters, message=format_cause(entry.code, parameters))
+        return (f"because {describe_reason(reason)}",)
+    if entry.family == "need":
+        reason = CodedReason(entry.code, parameters, message=format_need(entry.code, parameters))
+        remedy = format_remedy(reason, "INTENT")
+        return (f"needs {describe_reason(reason)}", *((f"  {remedy}",) if remedy else ()))
     return ()
 
 
-def _fill_template(template: str, parameters: Parameters, quoted: Callable[[str], str] = str) -> str:
+def _fill_template(template: str, parameters: Parameters, quote: Callable[[str], str] = str) -> str:
     try:
         # Parameters are texts and integers of records: a format string is never taken from them.
-        return template.format_map({n: quoted(escape_inline(str(value))) for n, value in parameters.items()})
+        return template.format_map({n: quote(escape_inline(str(value))) for n, value in parameters.items()})
     except (KeyError, IndexError, ValueError):
         return ""

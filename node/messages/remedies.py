@@ -10,16 +10,16 @@ from typing import Any, Final
 
 from comity.node.messages.escaping import quote_for_shell
 
-_OURS: Final = frozenset(
+_NODE_PLACEHOLDERS: Final = frozenset(
     {"ASSET", "ASSET@PARTITION", "DECISION", "INTENT", "JOB", "PARTITION", "RUN", "TIER"}
 )
 """Placeholders for values that a node knows. If the value of one is unknown, the command is left out."""
-_OF_OUTPUT: Final = "--asset"
+_OUTPUT_ASSET_OPTION: Final = "--asset"
 """The option that names the asset to be made. Elsewhere, `ASSET` is the asset that the cause is about."""
 
 
 def fill_command_placeholders(
-    commands: Iterable[str], parameters: Mapping[str, Any], asked: Mapping[str, Any] | None = None
+    commands: Iterable[str], parameters: Mapping[str, Any], intent_view: Mapping[str, Any] | None = None
 ) -> list[str]:
     """Return the commands that can be filled in, each once.
 
@@ -27,39 +27,43 @@ def fill_command_placeholders(
         commands: commands with placeholders in capitals, as on a code's page.
         asked: the view of the intent that has the cause or the need; None if there is none.
     """
-    known = _collect_placeholder_values(parameters, asked or {})
-    filled = (_substitute_placeholders(command.split(" "), known) for command in commands)
-    return list(dict.fromkeys(" ".join(words) for words in filled if _OURS.isdisjoint(words)))
+    placeholder_values = _collect_placeholder_values(parameters, intent_view or {})
+    filled = (_substitute_placeholders(command.split(" "), placeholder_values) for command in commands)
+    return list(dict.fromkeys(" ".join(args) for args in filled if _NODE_PLACEHOLDERS.isdisjoint(args)))
 
 
-def _collect_placeholder_values(parameters: Mapping[str, Any], asked: Mapping[str, Any]) -> dict[str, str]:
+def _collect_placeholder_values(
+    parameters: Mapping[str, Any], intent_view: Mapping[str, Any]
+) -> dict[str, str]:
     """Return the values of the placeholders. The value of `--asset` is the asset to be made."""
     asset, partition = str(parameters.get("asset", "")), str(parameters.get("partition", ""))
-    outputs = [str(output["asset"]) for output in asked.get("assets", ())]
+    outputs = [str(output["asset"]) for output in intent_view.get("assets", ())]
     values = {
         "ASSET": asset,
         "PARTITION": partition,
         "ASSET@PARTITION": f"{asset}@{partition}" if asset and partition else asset,
-        _OF_OUTPUT: outputs[0] if outputs else asset,
-        "INTENT": str(asked.get("intent", "")),
-        "DECISION": str(asked.get("intent", "")),
-        "RUN": str(asked.get("run", "")),
-        "JOB": str(asked.get("job", "")),
+        _OUTPUT_ASSET_OPTION: outputs[0] if outputs else asset,
+        "INTENT": str(intent_view.get("intent", "")),
+        "DECISION": str(intent_view.get("intent", "")),
+        "RUN": str(intent_view.get("run", "")),
+        "JOB": str(intent_view.get("job", "")),
         "TIER": str(parameters.get("tier_to", parameters.get("tier", ""))),
     }
     return {name: quote_for_shell(value) for name, value in values.items() if value}
 
 
-def _substitute_placeholders(words: list[str], known: Mapping[str, str]) -> list[str]:
+def _substitute_placeholders(args: list[str], placeholder_values: Mapping[str, str]) -> list[str]:
     filled: list[str] = []
-    for before, argument in zip(["", *words], words, strict=False):
-        if before == "--partition" and argument == "KEY":
-            filled.append(known.get("PARTITION", "PARTITION"))
-        elif before == _OF_OUTPUT and argument == "ASSET":
-            filled.append(known.get(_OF_OUTPUT, argument))
+    for previous, argument in zip(["", *args], args, strict=False):
+        if previous == "--partition" and argument == "KEY":
+            filled.append(placeholder_values.get("PARTITION", "PARTITION"))
+        elif previous == _OUTPUT_ASSET_OPTION and argument == "ASSET":
+            filled.append(placeholder_values.get(_OUTPUT_ASSET_OPTION, argument))
         else:
-            filled.append(known.get(argument, argument) if argument in _OURS else argument)
-    of_version = words[:2] in (["comity", "lineage"], ["comity", "verification"]) and "ASSET" in words
-    if of_version and "PARTITION" in known and "--partition" not in words:
-        filled += ["--partition", known["PARTITION"]]
+            filled.append(
+                placeholder_values.get(argument, argument) if argument in _NODE_PLACEHOLDERS else argument
+            )
+    targets_version = args[:2] in (["comity", "lineage"], ["comity", "verification"]) and "ASSET" in args
+    if targets_version and "PARTITION" in placeholder_values and "--partition" not in args:
+        filled += ["--partition", placeholder_values["PARTITION"]]
     return filled

@@ -8,11 +8,13 @@ from typing import Final, cast
 
 from comity.node.messages.escaping import quote_if_needed
 
-_PLACE: Final = re.compile(r"(?P<said>.*?)(?: - at (?P<key>`key` in )?`\$(?P<path>[^`]*)`)?", re.DOTALL)
-_FORM: Final = re.compile(r"not an? [A-Z]\w*: ")
+_ERROR_PATTERN: Final = re.compile(
+    r"(?P<said>.*?)(?: - at (?P<key>`key` in )?`\$(?P<path>[^`]*)`)?", re.DOTALL
+)
+_TYPE_NAME_PREFIX: Final = re.compile(r"not an? [A-Z]\w*: ")
 """Begins the error of a record: the form is a word of the code."""
-_STEP: Final = re.compile(r"\.([^.\[]+)|\[(\d+|\.\.\.)\]")
-_TYPES: Final[Mapping[str, str]] = {
+_PATH_SEGMENT: Final = re.compile(r"\.([^.\[]+)|\[(\d+|\.\.\.)\]")
+_TYPE_DESCRIPTIONS: Final[Mapping[str, str]] = {
     "array": "a list",
     "bool": "true or false",
     "bytes": "base64-encoded bytes",
@@ -22,15 +24,15 @@ _TYPES: Final[Mapping[str, str]] = {
     "object": "an object",
     "str": "a string",
 }
-_NAMES: Final = ("asset", "step", "name", "code", "run")
+_LABEL_FIELDS: Final = ("asset", "step", "name", "code", "run")
 """Fields by which people know an entry of a list, the best first."""
 
 
 def _describe_types(union: str) -> str:
-    return " or ".join(_TYPES.get(name, name) for name in union.split(" | "))
+    return " or ".join(_TYPE_DESCRIPTIONS.get(name, name) for name in union.split(" | "))
 
 
-_WORDS: Final[Sequence[tuple[str, Callable[[re.Match[str]], str]]]] = (
+_REWRITE_RULES: Final[Sequence[tuple[str, Callable[[re.Match[str]], str]]]] = (
     (
         r"Expected `(.+)`, got `(.+)`",
         lambda m: f"expected {_describe_types(m[1])}, but got {_describe_types(m[2])}",
@@ -71,31 +73,36 @@ def describe_validation_error(problem: Exception, value: object = None) -> str:
         problem: the error of msgspec, or one that repeats its text. Any other text stays as it is.
         value: the whole value, if it is known. Entries of lists are then named by what people call them.
     """
-    parts = _PLACE.fullmatch(_FORM.sub("", str(problem), count=1))
+    parts = _ERROR_PATTERN.fullmatch(_TYPE_NAME_PREFIX.sub("", str(problem), count=1))
     error = parts["said"] if parts is not None else str(problem)
-    why = next((words(match) for pattern, words in _WORDS if (match := re.fullmatch(pattern, error))), error)
-    place = _describe_path(parts["path"] or "", value) if parts is not None else ""
+    reason = next(
+        (rewrite(match) for pattern, rewrite in _REWRITE_RULES if (match := re.fullmatch(pattern, error))),
+        error,
+    )
+    location = _describe_path(parts["path"] or "", value) if parts is not None else ""
     if parts is not None and parts["key"]:
-        place = f"a key in {place}"
-    return f"{place}: {why}" if place else why
+        location = f"a key in {location}"
+    return f"{location}: {reason}" if location else reason
 
 
 def _describe_path(path: str, value: object) -> str:
     """A path in words, the innermost part first: `entry 2 of columns in entry 1 of outputs (released)`."""
     parts: list[str] = []
     field = ""
-    for step in _STEP.finditer(path):
-        if step[1]:
-            field = step[1]
+    for segment in _PATH_SEGMENT.finditer(path):
+        if segment[1]:
+            field = segment[1]
             value = _get_field(value, field)
             parts.append(field)
             continue
         parts[-1:] = [f"an entry of {field}"]
-        if step[2] != "...":
+        if segment[2] != "...":
             entries = cast("Sequence[object]", value) if isinstance(value, list | tuple) else ()
-            value = entries[int(step[2])] if int(step[2]) < len(entries) else None
-            names = [name for key in _NAMES if (name := _get_field(value, key)) and isinstance(name, str)]
-            parts[-1] = f"entry {int(step[2]) + 1} of {field}" + (
+            value = entries[int(segment[2])] if int(segment[2]) < len(entries) else None
+            names = [
+                name for key in _LABEL_FIELDS if (name := _get_field(value, key)) and isinstance(name, str)
+            ]
+            parts[-1] = f"entry {int(segment[2]) + 1} of {field}" + (
                 f" ({quote_if_needed(names[0])})" if names else ""
             )
     return " in ".join(reversed(parts))

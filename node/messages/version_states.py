@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import Final
 
-_WORDS: Final = {
+_DISPLAY_NAMES: Final = {
     "promoted": "committed",
     "marked": "tainted",
     "barred": "invalidated",
     "rolled_back": "rolled back",
 }
-NOT_REACHED: Final = (
+DELETION_LIMITS_MESSAGE: Final = (
     "Comity cannot delete data from other stores, backups, or copies saved by readers, so the data may still"
     " exist there."
 )
 
 
 def format_version_state(name: str) -> str:
-    return _WORDS.get(name, name)
+    return _DISPLAY_NAMES.get(name, name)

@@ -12,21 +12,21 @@ if TYPE_CHECKING:
     from comity.node.client.version_responses import VouchedData
 
 
-def build_voucher_rows(vouchings: Iterable[VouchedOrigins]) -> list[VouchedData]:
+def build_voucher_rows(vouched_origins: Iterable[VouchedOrigins]) -> list[VouchedData]:
     return [
         {
-            "asset": vouching.asset,
-            "origins": [origin.hex() for origin in vouching.origins],
-            "carrier": vouching.by.record.member,
-            "coalition": vouching.by.recognition.coalition.hex(),
-            "name": vouching.by.recognition.name,
-            "epoch": vouching.by.quorum.chain[-1].number,
-            "members": len(vouching.by.quorum.chain[-1].members),
-            "signers": list(vouching.by.quorum.signers),
-            "until": vouching.by.record.body.not_after,
-            "voucher": vouching.by.record.id.hex(),
+            "asset": vouched.asset,
+            "origins": [origin.hex() for origin in vouched.origins],
+            "carrier": vouched.voucher.record.member,
+            "coalition": vouched.voucher.recognition.coalition.hex(),
+            "name": vouched.voucher.recognition.name,
+            "epoch": vouched.voucher.quorum.chain[-1].number,
+            "members": len(vouched.voucher.quorum.chain[-1].members),
+            "signers": list(vouched.voucher.quorum.signers),
+            "until": vouched.voucher.record.body.not_after,
+            "voucher": vouched.voucher.record.id.hex(),
         }
-        for vouching in vouchings
+        for vouched in vouched_origins
     ]
 
 

@@ -13,24 +13,26 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-FORM: Final = "HOST:PORT or /ip4|ip6|dns|dns4|dns6/HOST/tcp/PORT"
-LOOPBACK_FORM: Final = "127.0.0.1:PORT or [::1]:PORT (not reachable from other machines)"
-BIND_FORM: Final = (
+ADDRESS_FORMAT: Final = "HOST:PORT or /ip4|ip6|dns|dns4|dns6/HOST/tcp/PORT"
+LOOPBACK_FORMAT: Final = "127.0.0.1:PORT or [::1]:PORT (not reachable from other machines)"
+BIND_FORMAT: Final = (
     "ADDRESS:PORT, where ADDRESS is an IP address of this machine, or 0.0.0.0 for all interfaces"
 )
-PAGE_FORM: Final = "https://HOST or https://HOST:PORT, without a path"
-WEBHOOK_FORM: Final = (
+WEB_UI_URL_FORMAT: Final = "https://HOST or https://HOST:PORT, without a path"
+WEBHOOK_URL_FORMAT: Final = (
     "https://HOST/PATH, with no username or # fragment (http is allowed only for 127.0.0.1, ::1, or"
     " localhost)"
 )
 URL_BYTES_MAX: Final = 2_048
 PORT_MAX: Final = 65_535
-_HTTPS: Final = 443
+_HTTPS_PORT: Final = 443
 ADDRESSES_MAX: Final = 8
 """Addresses of one node. Each address that does not answer costs a timeout."""
-ADDRESSES: Final = f"a list of at most {ADDRESSES_MAX} addresses in the form {FORM}"
-_PLAIN: Final = re.compile(r"(?:\[([0-9A-Fa-f:.]{2,45})\]|([^:/\[\]]{1,253})):(0|[1-9][0-9]{0,4})")
-_MULTI: Final = re.compile(r"/(ip4|ip6|dns|dns4|dns6)/([^/]{1,253})/tcp/(0|[1-9][0-9]{0,4})")
+ADDRESS_LIST_FORMAT: Final = f"a list of at most {ADDRESSES_MAX} addresses in the form {ADDRESS_FORMAT}"
+_HOST_PORT_PATTERN: Final = re.compile(
+    r"(?:\[([0-9A-Fa-f:.]{2,45})\]|([^:/\[\]]{1,253})):(0|[1-9][0-9]{0,4})"
+)
+_MULTIADDR_PATTERN: Final = re.compile(r"/(ip4|ip6|dns|dns4|dns6)/([^/]{1,253})/tcp/(0|[1-9][0-9]{0,4})")
 _HOST_LABEL: Final = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
 
 
@@ -40,20 +42,24 @@ def parse_listen_address(text: str) -> str:
     Raises:
         ValueError: not an address; the message says what is allowed.
     """
-    plain = _PLAIN.fullmatch(text)
-    if plain is not None:
-        host, port = plain[1] or plain[2], plain[3]
+    host_port_match = _HOST_PORT_PATTERN.fullmatch(text)
+    if host_port_match is not None:
+        host, port = host_port_match[1] or host_port_match[2], host_port_match[3]
         kind = _get_host_kind(host)
     else:
-        multi = _MULTI.fullmatch(text)
-        if multi is None:
-            raise ValueError(f"{text!r} is not a valid address; expected {FORM}")
-        kind, host, port = multi[1], multi[2], multi[3]
+        multiaddr_match = _MULTIADDR_PATTERN.fullmatch(text)
+        if multiaddr_match is None:
+            raise ValueError(f"{text!r} is not a valid address; expected {ADDRESS_FORMAT}")
+        kind, host, port = multiaddr_match[1], multiaddr_match[2], multiaddr_match[3]
     if int(port) > PORT_MAX:
         raise ValueError(f"{text!r}: the port must be at most {PORT_MAX}")
     if not _is_valid_host(kind, host):
-        known = "not a valid IP address or hostname" if plain is not None else f"not a valid {kind} host"
-        raise ValueError(f"{text!r}: {host!r} is {known}")
+        problem = (
+            "not a valid IP address or hostname"
+            if host_port_match is not None
+            else f"not a valid {kind} host"
+        )
+        raise ValueError(f"{text!r}: {host!r} is {problem}")
     return f"/{kind}/{host}/tcp/{port}"
 
 
@@ -75,10 +81,10 @@ def parse_dial_addresses(value: object) -> tuple[str, ...]:
     Raises:
         ValueError: the value is not a list, is too long, or has a part that is not an address to dial.
     """
-    listed = msgspec.convert(value, tuple[str, ...])
-    if len(listed) > ADDRESSES_MAX:
-        raise ValueError(f"too many addresses ({len(listed)})")
-    return tuple(map(parse_dial_address, listed))
+    addresses = msgspec.convert(value, tuple[str, ...])
+    if len(addresses) > ADDRESSES_MAX:
+        raise ValueError(f"too many addresses ({len(addresses)})")
+    return tuple(map(parse_dial_address, addresses))
 
 
 def is_local(address: str) -> bool:
@@ -146,7 +152,7 @@ def parse_web_ui_origin(text: str) -> str:
             " query, or fragment"
         )
     name = f"[{host}]" if ":" in host else host
-    return f"https://{name}" + ("" if parts.port in (None, _HTTPS) else f":{parts.port}")
+    return f"https://{name}" + ("" if parts.port in (None, _HTTPS_PORT) else f":{parts.port}")
 
 
 def validate_webhook_url(text: str) -> str:
@@ -185,23 +191,23 @@ def split_host_port(text: str) -> tuple[str, int]:
     Raises:
         ValueError: it is not a `host:port`.
     """
-    plain = _PLAIN.fullmatch(text)
-    if plain is None:
+    host_port_match = _HOST_PORT_PATTERN.fullmatch(text)
+    if host_port_match is None:
         raise ValueError(f"{text!r} is not a valid address")
-    return plain[1] or plain[2], int(plain[3])
+    return host_port_match[1] or host_port_match[2], int(host_port_match[3])
 
 
-def find_bind_problem(host: str, number: int) -> str | None:
+def find_bind_problem(host: str, port: int) -> str | None:
     """Return why nothing can listen at this address, or None. The port is taken to find out, and released at once."""
     try:
-        family, _, _, _, address = socket.getaddrinfo(host, number, type=socket.SOCK_STREAM)[0]
+        family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     except OSError as exc:
         return f"{host} is not an address of this machine ({exc.strerror or exc})"
-    with socket.socket(family, socket.SOCK_STREAM) as tried:
+    with socket.socket(family, socket.SOCK_STREAM) as probe:
         # Servers set this option, too: a connection that closed a moment ago does not occupy the port.
-        tried.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            tried.bind(address)
+            probe.bind(address)
         except OSError as exc:
             return exc.strerror or str(exc)
     return None

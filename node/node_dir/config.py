@@ -22,12 +22,12 @@ from urllib.parse import urlsplit
 import msgspec
 
 from comity.node.node_dir.address import (
+    ADDRESS_FORMAT,
     ADDRESSES_MAX,
-    BIND_FORM,
-    FORM,
-    LOOPBACK_FORM,
-    PAGE_FORM,
-    WEBHOOK_FORM,
+    BIND_FORMAT,
+    LOOPBACK_FORMAT,
+    WEB_UI_URL_FORMAT,
+    WEBHOOK_URL_FORMAT,
     normalize_hostname,
     parse_dial_addresses,
     parse_listen_address,
@@ -49,7 +49,7 @@ from comity.protocol.serialization.toml_document import (
     parse_toml,
 )
 from comity.protocol.serialization.toml_values import (
-    DIGEST,
+    DIGEST_DESCRIPTION,
     format_toml_value,
     parse_hex_digest,
     quote_toml_string,
@@ -70,8 +70,8 @@ NAMES_MAX: Final = 32
 """Names in one certificate: a node has a few names and addresses."""
 WITNESSES_MAX: Final = 16
 """Outside witnesses. Their lines have to fit a note beside those of the members."""
-GOOGLE: Final = "https://accounts.google.com"
-_NO_GROUPS: Final = ("email", "emails", "mail", "name", "preferred_username", "unique_name", "upn")
+GOOGLE_ISSUER: Final = "https://accounts.google.com"
+_UNSAFE_GROUP_CLAIMS: Final = ("email", "emails", "mail", "name", "preferred_username", "unique_name", "upn")
 """Claims that people can change, or that pass to another person."""
 
 Security: TypeAlias = Literal["noise", "tls"]
@@ -86,9 +86,9 @@ def _parse_path(value: Any) -> Path:
     return Path(text)
 
 
-def _allow_empty(read: Callable[[str], object]) -> Callable[[Any], str]:
+def _allow_empty(parse: Callable[[str], object]) -> Callable[[Any], str]:
     """Read text that may be empty, which turns something off."""
-    return lambda value: "" if value == "" else str(read(msgspec.convert(value, str)))
+    return lambda value: "" if value == "" else str(parse(msgspec.convert(value, str)))
 
 
 @_allow_empty
@@ -96,14 +96,14 @@ def _parse_code_name(text: str) -> str:
     return msgspec.convert(text, Code)
 
 
-def _build_list_parser(read: Callable[[str], object], what: str) -> Callable[[Any], tuple[str, ...]]:
+def _build_list_parser(parse: Callable[[str], object], item_label: str) -> Callable[[Any], tuple[str, ...]]:
     """Read a list of at most `NAMES_MAX` strings."""
 
     def parse_list(value: Any) -> tuple[str, ...]:
-        listed = msgspec.convert(value, tuple[str, ...])
-        if len(listed) > NAMES_MAX:
-            raise ValueError(f"too many {what} ({len(listed)})")
-        return tuple(str(read(text)) for text in listed)
+        items = msgspec.convert(value, tuple[str, ...])
+        if len(items) > NAMES_MAX:
+            raise ValueError(f"too many {item_label} ({len(items)})")
+        return tuple(str(parse(text)) for text in items)
 
     return parse_list
 
@@ -152,7 +152,7 @@ def _parse_verifier_key(value: Any) -> str:
 
 
 _Flag: TypeAlias = Annotated[bool, TomlFormat("true or false")]
-_Url: TypeAlias = Annotated[str, TomlFormat(WEBHOOK_FORM, _allow_empty(validate_webhook_url))]
+_Url: TypeAlias = Annotated[str, TomlFormat(WEBHOOK_URL_FORMAT, _allow_empty(validate_webhook_url))]
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +160,7 @@ class ExternalWitness:
     """An outside witness: its verifier key, its submission prefix, and its monitoring prefix if that is another URL."""
 
     key: Annotated[str, TomlFormat("the witness's verifier key", _parse_verifier_key)]
-    url: Annotated[str, TomlFormat(WEBHOOK_FORM, _parse_url)]
+    url: Annotated[str, TomlFormat(WEBHOOK_URL_FORMAT, _parse_url)]
     monitor: _Url = ""
 
 
@@ -171,12 +171,12 @@ class _ExampleValue:
     value: str | int | tuple[str | ExternalWitness, ...]
 
 
-_PATH_FORM: Final = f"at most {PATH_BYTES_MAX} bytes"
-_PathText: TypeAlias = Annotated[str, TomlFormat(f"a file path ({_PATH_FORM})", _allow_empty(_parse_path))]
+_PATH_FORMAT: Final = f"at most {PATH_BYTES_MAX} bytes"
+_PathText: TypeAlias = Annotated[str, TomlFormat(f"a file path ({_PATH_FORMAT})", _allow_empty(_parse_path))]
 _PemPath: TypeAlias = Annotated[
-    str, TomlFormat(f"the path to a PEM file ({_PATH_FORM})", _allow_empty(_parse_path))
+    str, TomlFormat(f"the path to a PEM file ({_PATH_FORMAT})", _allow_empty(_parse_path))
 ]
-_Loopback: TypeAlias = Annotated[str, TomlFormat(LOOPBACK_FORM, _allow_empty(validate_loopback_address))]
+_Loopback: TypeAlias = Annotated[str, TomlFormat(LOOPBACK_FORMAT, _allow_empty(validate_loopback_address))]
 _StringList: TypeAlias = Annotated[
     tuple[str, ...],
     TomlFormat(
@@ -191,7 +191,9 @@ _Peer: TypeAlias = Annotated[
 ]
 _PeerAddresses: TypeAlias = Annotated[
     tuple[str, ...],
-    TomlFormat(f"a list of 1 to {ADDRESSES_MAX} addresses in the form {FORM}", _parse_peer_addresses),
+    TomlFormat(
+        f"a list of 1 to {ADDRESSES_MAX} addresses in the form {ADDRESS_FORMAT}", _parse_peer_addresses
+    ),
 ]
 
 
@@ -220,7 +222,7 @@ class Config:
     ]
     listen: Annotated[
         str,
-        TomlFormat(FORM, _parse_listen_setting),
+        TomlFormat(ADDRESS_FORMAT, _parse_listen_setting),
         (
             "The address on which the node listens for other nodes. A node that listens on 127.0.0.1 is"
             " reachable only from this machine."
@@ -275,7 +277,7 @@ class Config:
     ] = 20_000_000_000
     store: Annotated[
         Path,
-        TomlFormat(f"a file path ({_PATH_FORM})", _parse_path),
+        TomlFormat(f"a file path ({_PATH_FORMAT})", _parse_path),
         (
             "The database file that stores all records, relative to the node directory. Only one process"
             " can use it at a time."
@@ -313,7 +315,7 @@ class Config:
     ] = ""
     automation: Annotated[
         bytes | None,
-        TomlFormat(f"a credential ID ({DIGEST})", parse_hex_digest),
+        TomlFormat(f"a credential ID ({DIGEST_DESCRIPTION})", parse_hex_digest),
         (
             "The credential to use for runs that have no launch ticket from a person or an agent, such as"
             " scheduled runs."
@@ -356,7 +358,7 @@ class Config:
     ] = ""
     page_address: Annotated[
         str,
-        TomlFormat(PAGE_FORM, _allow_empty(parse_web_ui_origin)),
+        TomlFormat(WEB_UI_URL_FORMAT, _allow_empty(parse_web_ui_origin)),
         (
             "The URL at which your TLS reverse proxy serves the web UI. If not set, the web UI is reachable"
             " only from this machine."
@@ -466,7 +468,7 @@ class Config:
     ] = ""
     workers_listen: Annotated[
         str,
-        TomlFormat(BIND_FORM, _allow_empty(validate_bind_address)),
+        TomlFormat(BIND_FORMAT, _allow_empty(validate_bind_address)),
         (
             "The address on which the node accepts TLS connections from workers that run on other hosts or"
             " as other users. If not set, the worker port is disabled."
@@ -507,7 +509,7 @@ class Config:
     agents_data: Annotated[
         tuple[str, ...],
         TomlFormat(
-            f"a list of at most {NAMES_MAX} paths ({_PATH_FORM} each)",
+            f"a list of at most {NAMES_MAX} paths ({_PATH_FORMAT} each)",
             _build_list_parser(_parse_path, "paths"),
         ),
         (
@@ -527,7 +529,7 @@ class Config:
     ] = ()
     agents_results: Annotated[
         str,
-        TomlFormat(f"a directory path ({_PATH_FORM})", _allow_empty(_parse_path)),
+        TomlFormat(f"a directory path ({_PATH_FORMAT})", _allow_empty(_parse_path)),
         (
             "The directory in which tables written by agents are stored. If the node runs under systemd,"
             " add this directory to `ReadWritePaths`."
@@ -572,7 +574,7 @@ class Config:
     results_data: Annotated[
         tuple[str, ...],
         TomlFormat(
-            f"a list of at most {NAMES_MAX} paths ({_PATH_FORM} each)",
+            f"a list of at most {NAMES_MAX} paths ({_PATH_FORMAT} each)",
             _build_list_parser(_parse_path, "paths"),
         ),
         (
@@ -636,20 +638,22 @@ class Config:
     def __post_init__(self) -> None:
         """Check the values as if a file held them, because a program may have given them."""
         defaults = {setting.name: setting.default for setting in fields(self)}
-        given = {name: getattr(self, name) for name in defaults if getattr(self, name) != defaults[name]}
-        text = "".join(f"{name} = {format_toml_value(value)}\n" for name, value in given.items())
+        overrides = {name: getattr(self, name) for name in defaults if getattr(self, name) != defaults[name]}
+        text = "".join(f"{name} = {format_toml_value(value)}\n" for name, value in overrides.items())
         # Addresses take more bytes than in the file. Without a text, errors name no line.
         document = replace(parse_toml(text, 4 * CONFIG_BYTES_MAX, "settings"), text="")
         for name, value in document.read(get_toml_fields(Config)).items():
-            if value != given[name]:
-                raise document.build_error((name,), f"the value {given[name]!r} must be written as {value!r}")
+            if value != overrides[name]:
+                raise document.build_error(
+                    (name,), f"the value {overrides[name]!r} must be written as {value!r}"
+                )
         problem = _find_setting_conflict(self)
         if problem is not None:
             raise InconsistentConfigError((problem[0],), problem[1])
         object.__setattr__(self, "peers", MappingProxyType(dict(self.peers)))
 
     def get_store_path(self, home: Path) -> Path:
-        """The store of the node's first coalition. `Home.store_at` finds that of each."""
+        """The store of the node's first coalition. `NodeDirectory.resolve_store_path` finds that of each."""
         return home / self.store
 
 
@@ -660,7 +664,7 @@ _HEADING: Final = """\
 # After editing this file, validate it with `comity config check`.
 """
 _COMMENT_WIDTH: Final = 108
-_PEERS: Final = "Addresses of other nodes. These override the addresses in coalition.toml."
+_PEERS_COMMENT: Final = "Addresses of other nodes. These override the addresses in coalition.toml."
 _PEERS_EXAMPLE: Final = '"spiffe://clinic-south.example/node/n1" = ["node.clinic-south.example:4001"]'
 
 
@@ -673,7 +677,7 @@ def _get_toml_key_path(name: str) -> tuple[str, ...]:
 @lru_cache
 def _build_toml_schema() -> Mapping[str, Field]:
     """The keys of the file, with the keys of its tables."""
-    form = {
+    schema = {
         name: spec for name, spec in get_toml_fields(Config).items() if _get_toml_key_path(name) == (name,)
     }
     for table in _TABLES:
@@ -682,8 +686,8 @@ def _build_toml_schema() -> Mapping[str, Field]:
             for name, spec in get_toml_fields(Config).items()
             if _get_toml_key_path(name)[0] == table
         }
-        form[table] = Field(inner)
-    return form
+        schema[table] = Field(inner)
+    return schema
 
 
 @dataclass(frozen=True, slots=True)
@@ -698,8 +702,8 @@ class Setting:
 
     table: str
     key: str
-    form: str
-    meaning: str
+    allowed_values: str
+    description: str
     default: str = ""
     example: str = ""
     is_required: bool = False
@@ -712,24 +716,27 @@ def iter_settings() -> Iterator[Setting]:
             yield Setting(
                 "peers",
                 '"NODE"',
-                TomlFormat.from_annotation(_PeerAddresses).wanted,
-                _PEERS,
+                TomlFormat.from_annotation(_PeerAddresses).description,
+                _PEERS_COMMENT,
                 example=_PEERS_EXAMPLE,
             )
             continue
-        known, (*above, key) = get_toml_fields(Config)[setting.name], _get_toml_key_path(setting.name)
-        notes = get_args(known.form)
-        example = next((note.value for note in notes if isinstance(note, _ExampleValue)), setting.default)
+        spec, (*table_path, key) = get_toml_fields(Config)[setting.name], _get_toml_key_path(setting.name)
+        annotations = get_args(spec.value_type)
+        example = next(
+            (annotation.value for annotation in annotations if isinstance(annotation, _ExampleValue)),
+            setting.default,
+        )
         yield Setting(
-            table="".join(above),
+            table="".join(table_path),
             key=key,
-            form=TomlFormat.from_annotation(known.form).wanted,
-            meaning=" ".join(note for note in notes if isinstance(note, str)),
+            allowed_values=TomlFormat.from_annotation(spec.value_type).description,
+            description=" ".join(annotation for annotation in annotations if isinstance(annotation, str)),
             default=format_toml_value(setting.default)
             if setting.default not in (MISSING, None, "", ())
             else "",
             example="" if example == setting.default else format_toml_value(example),
-            is_required=known.required,
+            is_required=spec.required,
         )
 
 
@@ -769,8 +776,8 @@ def _find_setting_conflict(config: Config) -> tuple[str, str] | None:
         )
     if len(config.peers) > PEERS_MAX:
         return "peers", f"{len(config.peers)} nodes are listed, but the maximum is {PEERS_MAX}"
-    named = [witness.key.partition("+")[0] for witness in config.witness_outside]
-    if len(named) > min(len(set(named)), WITNESSES_MAX):
+    witness_names = [witness.key.partition("+")[0] for witness in config.witness_outside]
+    if len(witness_names) > min(len(set(witness_names)), WITNESSES_MAX):
         return "witness_outside", f"list at most {WITNESSES_MAX} witnesses, with no duplicates"
     listen = config.workers_listen
     if listen and not config.workers_names and ip_address(split_host_port(listen)[0]).is_unspecified:
@@ -782,14 +789,14 @@ def _find_setting_conflict(config: Config) -> tuple[str, str] | None:
             ),
         )
     files = [f"workers_{name}_file" for name in ("certificate", "key", "ca")]
-    given = [name for name in files if getattr(config, name)]
-    if given and given != files:
-        return given[0], "`certificate_file`, `key_file`, and `ca_file` must be set together"
+    set_files = [name for name in files if getattr(config, name)]
+    if set_files and set_files != files:
+        return set_files[0], "`certificate_file`, `key_file`, and `ca_file` must be set together"
     return _find_login_setting_conflict(config)
 
 
 def _find_login_setting_conflict(config: Config) -> tuple[str, str] | None:
-    named = bool(config.login_subjects or config.login_groups)
+    has_allowlist = bool(config.login_subjects or config.login_groups)
     if not config.login_issuer:
         return None
     if not config.page_listen:
@@ -802,12 +809,12 @@ def _find_login_setting_conflict(config: Config) -> tuple[str, str] | None:
             "`client_id` is missing. Set it to the client ID that you registered with the provider for the"
             " web UI."
         )
-    if named == config.login_everybody:
+    if has_allowlist == config.login_everybody:
         return "login_issuer", (
             "specify who may log in. Either list `subjects` or `groups`, or set `everybody = true`, but not"
             " both."
         )
-    if config.login_everybody and config.login_issuer == GOOGLE:
+    if config.login_everybody and config.login_issuer == GOOGLE_ISSUER:
         return (
             "login_everybody",
             (
@@ -815,7 +822,7 @@ def _find_login_setting_conflict(config: Config) -> tuple[str, str] | None:
                 ' groups = ["DOMAIN"] instead.'
             ),
         )
-    if config.login_groups_claim in _NO_GROUPS:
+    if config.login_groups_claim in _UNSAFE_GROUP_CLAIMS:
         return "login_groups_claim", (
             "names and email addresses can be reassigned to other people, so this claim can't be used for"
             " access control. Use `subjects` instead."
@@ -834,20 +841,23 @@ def format_config(config: Config) -> str:
     lines: list[str] = [_HEADING]
     table = ""
     for setting in fields(config):
-        value, notes = getattr(config, setting.name), get_args(get_toml_fields(Config)[setting.name].form)
+        value, annotations = (
+            getattr(config, setting.name),
+            get_args(get_toml_fields(Config)[setting.name].value_type),
+        )
         if (setting.name, value) == ("wait_default_s", setting.default):
             continue
         if setting.name == "peers":
             lines += [
-                f"# {_PEERS}",
+                f"# {_PEERS_COMMENT}",
                 "[peers]",
                 *(f"{quote_toml_string(peer)} = {format_toml_value(value[peer])}" for peer in sorted(value)),
             ]
             lines += [] if value else [f"# {_PEERS_EXAMPLE}"]
             continue
-        *above, key = _get_toml_key_path(setting.name)
-        if above and above != [table]:
-            table = above[0]
+        *table_path, key = _get_toml_key_path(setting.name)
+        if table_path and table_path != [table]:
+            table = table_path[0]
             is_set = any(
                 getattr(config, f.name) != f.default
                 for f in fields(config)
@@ -855,11 +865,17 @@ def format_config(config: Config) -> str:
             )
             # An earlier release does not read a file with a table that it does not know.
             lines.append(f"[{table}]" if is_set or table not in _NEWER_TABLES else f"# [{table}]")
-        lines += _wrap_comment(" ".join(note for note in notes if isinstance(note, str)))
-        example = next((note.value for note in notes if isinstance(note, _ExampleValue)), None)
-        shown = example is not None and value == setting.default
+        lines += _wrap_comment(
+            " ".join(annotation for annotation in annotations if isinstance(annotation, str))
+        )
+        example = next(
+            (annotation.value for annotation in annotations if isinstance(annotation, _ExampleValue)), None
+        )
+        show_example = example is not None and value == setting.default
         lines.append(
-            f"# {key} = {format_toml_value(example)}\n" if shown else f"{key} = {format_toml_value(value)}\n"
+            f"# {key} = {format_toml_value(example)}\n"
+            if show_example
+            else f"{key} = {format_toml_value(value)}\n"
         )
     return "\n".join(lines) + "\n"
 

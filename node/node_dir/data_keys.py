@@ -17,7 +17,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 SECRET_BYTES: Final = 32
-_HANDED: Final = re.compile(r"comity-shared-key (\w+) ([0-9a-f]{64}) ([0-9a-f]{16})")
+_SHARED_KEY_FILE_PATTERN: Final = re.compile(r"comity-shared-key (\w+) ([0-9a-f]{64}) ([0-9a-f]{16})")
 
 
 def ensure_data_secret(home: NodeDirectory) -> None:
@@ -30,13 +30,13 @@ def ensure_data_secret(home: NodeDirectory) -> None:
         write_file(home.data_secret, secrets.token_bytes(SECRET_BYTES), replace=False)
 
 
-def derive_data_key(home: NodeDirectory, use: str) -> bytes:
+def derive_data_key(home: NodeDirectory, usage: str) -> bytes:
     """The key for one use: the salt of an index, or `pseudonym` and a purpose.
 
     Raises:
         ConfigError: the secret is missing or damaged.
     """
-    return hmac.digest(_read_secret(home.data_secret), use.encode(), "sha256")
+    return hmac.digest(_read_secret(home.data_secret), usage.encode(), "sha256")
 
 
 def derive_environment_key(key: bytes, realm: str) -> bytes:
@@ -73,13 +73,13 @@ def load_shared_key(
     Raises:
         ConfigError: it is damaged.
     """
-    unbound = get_shared_key_path(home, purpose)
+    unscoped_path = get_shared_key_path(home, purpose)
     if coalitions is None:
-        bound = list(home.keys.glob(f"shared-{purpose}.*.secret"))
-        places = bound if len(bound) == 1 else []
+        scoped_paths = list(home.keys.glob(f"shared-{purpose}.*.secret"))
+        paths = scoped_paths if len(scoped_paths) == 1 else []
     else:
-        places = [get_shared_key_path(home, purpose, coalition) for coalition in coalitions]
-    return next((_read_secret(place) for place in (*places, unbound) if place.exists()), None)
+        paths = [get_shared_key_path(home, purpose, coalition) for coalition in coalitions]
+    return next((_read_secret(path) for path in (*paths, unscoped_path) if path.exists()), None)
 
 
 def has_only_unscoped_key(home: NodeDirectory, purpose: str) -> bool:
@@ -102,7 +102,7 @@ def read_shared_key_file(path: Path) -> tuple[str, bytes]:
     """
     data, _ = read_file(path, 4_096)
     text = data.decode("utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig", "replace")
-    match = _HANDED.fullmatch(" ".join(text.split()))
+    match = _SHARED_KEY_FILE_PATTERN.fullmatch(" ".join(text.split()))
     if match is None or compute_pseudonym_key_id(bytes.fromhex(match[2])).hex() != match[3]:
         raise ConfigError(f"{path} was not created by `comity key share`, or has been modified since.")
     return match[1], bytes.fromhex(match[2])

@@ -18,13 +18,13 @@ FILE_BYTES_MAX: Final = 4 * 1_048_576
 
 def read_expiry_dismissals(home: NodeDirectory) -> frozenset[str]:
     """The ids. A damaged file has none, so the node names these things again."""
-    if not home.let_end.exists():
+    if not home.expiry_dismissals.exists():
         return frozenset()
     with suppress(ConfigError, msgspec.DecodeError, UnicodeDecodeError):
-        return msgspec.json.decode(read_file(home.let_end, FILE_BYTES_MAX)[0], type=frozenset[str])
+        return msgspec.json.decode(read_file(home.expiry_dismissals, FILE_BYTES_MAX)[0], type=frozenset[str])
     return frozenset()
 
 
 def add_expiry_dismissals(home: NodeDirectory, ids: Iterable[str]) -> None:
     """Raises: ConfigError: the file cannot be written."""
-    write_file(home.let_end, msgspec.json.encode(sorted(read_expiry_dismissals(home).union(ids))))
+    write_file(home.expiry_dismissals, msgspec.json.encode(sorted(read_expiry_dismissals(home).union(ids))))

@@ -37,7 +37,7 @@ from comity.attestation.authority.signing import (
     find_holder_key_problem,
     find_key_problem,
 )
-from comity.node.node_dir.private_files import PUBLIC, InsecurePermissionsError, read_file, write_file
+from comity.node.node_dir.private_files import WORLD_READABLE, InsecurePermissionsError, read_file, write_file
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError
 
@@ -46,7 +46,7 @@ KEY_FILE_BYTES_MAX: Final = 16_384
 PASSPHRASE_BYTES_MAX: Final = 1_023
 """The longest passphrase that OpenSSL takes."""
 SEED_BYTES: Final = 32
-_ENCRYPTED: Final = re.compile(rb"^-----BEGIN ENCRYPTED PRIVATE KEY-----\s*$", re.MULTILINE)
+_ENCRYPTED_PEM_PATTERN: Final = re.compile(rb"^-----BEGIN ENCRYPTED PRIVATE KEY-----\s*$", re.MULTILINE)
 PassphraseCallback = Callable[[Path], bytes]
 """Asks for the passphrase of a key file. It is called only if the file is encrypted."""
 
@@ -91,7 +91,7 @@ def write_public_key_file(path: Path, key: PublicKey) -> None:
     write_file(
         get_public_key_path(path),
         (json.dumps(convert_public_key_to_dict(key), indent=2) + "\n").encode(),
-        mode=PUBLIC,
+        mode=WORLD_READABLE,
     )
 
 
@@ -116,11 +116,11 @@ def load_seed(path: Path, *, passphrase: bytes | None = None) -> bytes:
     Raises:
         ConfigError: as `load_key`.
     """
-    data, shared = read_file(path, KEY_FILE_BYTES_MAX)
-    encrypted = _ENCRYPTED.search(data) is not None
+    data, is_exposed = read_file(path, KEY_FILE_BYTES_MAX)
+    encrypted = _ENCRYPTED_PEM_PATTERN.search(data) is not None
     if b"PRIVATE KEY-----" not in data:
         raise ConfigError(f"{path} is not a private key in PEM format.")
-    if shared and not encrypted:
+    if is_exposed and not encrypted:
         raise InsecurePermissionsError(
             f"The private key {path} is readable or writable by other users. To fix this, run:",
             command=f"chmod 600 {path}",
@@ -139,9 +139,9 @@ def load_seed(path: Path, *, passphrase: bytes | None = None) -> bytes:
     if not isinstance(private, Ed25519PrivateKey):
         raise ConfigError(f"{path} is not an Ed25519 key.")
     seed = private.private_bytes_raw()
-    beside = get_public_key_path(path)
-    if beside.exists() and load_public_key(beside) != SigningKey.from_seed(seed).public_key:
-        raise ConfigError(f"The public key {beside} doesn't match the private key {path.name}.")
+    public_path = get_public_key_path(path)
+    if public_path.exists() and load_public_key(public_path) != SigningKey.from_seed(seed).public_key:
+        raise ConfigError(f"The public key {public_path} doesn't match the private key {path.name}.")
     return seed
 
 
@@ -151,7 +151,7 @@ def is_encrypted(path: Path) -> bool:
     Raises:
         ConfigError: the file cannot be read.
     """
-    return _ENCRYPTED.search(read_file(path, KEY_FILE_BYTES_MAX)[0]) is not None
+    return _ENCRYPTED_PEM_PATTERN.search(read_file(path, KEY_FILE_BYTES_MAX)[0]) is not None
 
 
 def load_public_key(path: Path) -> PublicKey:
@@ -167,7 +167,7 @@ def load_public_key(path: Path) -> PublicKey:
         key = msgspec.convert(
             {"suite": value["suite"], "value": bytes.fromhex(value["public"])}, PublicKey, strict=True
         )
-        stated = bytes.fromhex(value["key_id"])
+        declared_key_id = bytes.fromhex(value["key_id"])
     except (
         ValueError,
         TypeError,
@@ -183,7 +183,7 @@ def load_public_key(path: Path) -> PublicKey:
     problem = find_key_problem(key)
     if problem is not None:
         raise ConfigError(f"{path}: {problem}")
-    if stated != compute_key_id(key):
+    if declared_key_id != compute_key_id(key):
         raise ConfigError(f"{path}: `key_id` doesn't match the key in `public`")
     return key
 
@@ -192,7 +192,7 @@ def load_holder_key(path: Path) -> PublicKey:
     """Read the public key of a person, an agent or a code location.
 
     Raises:
-        ConfigError: as `load_public`, or only organizations can have keys of its suite.
+        ConfigError: as `load_public_key`, or only organizations can have keys of its suite.
     """
     key = load_public_key(path)
     if (problem := find_holder_key_problem(key)) is not None:

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from comity.node.client.audit_mode_file import OBSERVED_FILE, AuditModePatterns
+from comity.node.client.audit_mode_file import AUDIT_MODE_FILE, AuditModePatterns
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.private_files import InsecurePermissionsError, write_file
 from comity.node.os_utils.process_lock import LOCK_FILE
@@ -31,8 +31,8 @@ ROLES: Final = ("bridge", "operator", "reader")
 """The roles that have a token."""
 SOCKET_BYTES_MAX: Final = 103
 """Bytes in the path of a Unix socket. With the zero at its end, macOS and the BSDs allow 104, and Linux 108."""
-_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
-_IGNORE: Final = b"*\n"
+_GROUP_OTHER_PERMISSIONS: Final = stat.S_IRWXG | stat.S_IRWXO
+_GITIGNORE_ALL: Final = b"*\n"
 """With it, a `.gitignore` leaves out everything in its folder, and itself."""
 
 
@@ -66,10 +66,10 @@ class NodeDirectory:
     """
 
     path: Path
-    within: str = ""
-    undecided: ComityError | None = field(default=None, compare=False)
+    coalition_dir_name: str = ""
+    selection_error: ComityError | None = field(default=None, compare=False)
 
-    further = SubPath("coalitions")
+    coalitions_dir = SubPath("coalitions")
     config = SubPath("node.toml")
     keys = SubPath("keys")
     tokens = SubPath("tokens")
@@ -86,11 +86,11 @@ class NodeDirectory:
     """A folder for each invitation that this node has made or accepted. It holds no secret, and is in no backup."""
     governed = SubPath("governed.json")
     """The patterns of assets that signed policy governs, for programs that run while the node does not."""
-    observed = SubPath(OBSERVED_FILE)
+    audit_mode_file = SubPath(AUDIT_MODE_FILE)
     """The patterns of the assets under observation."""
-    let_end = SubPath("let-end.json")
+    expiry_dismissals = SubPath("let-end.json")
     """The ids of credentials and other things that the operator lets end."""
-    given_away = SubPath("given-away")
+    wildcard_copies = SubPath("given-away")
     """Notes: a file for each asset that a wildcard in `publish` has copied to partners."""
     workers = SubPath("workers")
     """A file for each worker's token, with its digest and its bounds, and the certificates of their port."""
@@ -117,9 +117,9 @@ class NodeDirectory:
     logs = SubPath("logs")
 
     coalition = _CoalitionSubPath(COALITION_FILE)
-    left = _CoalitionSubPath("left")
+    left_marker = _CoalitionSubPath("left")
     """Exists if the organization has left the coalition without waiting for an epoch."""
-    reach = _CoalitionSubPath("reach.json")
+    governed_assets_file = _CoalitionSubPath("reach.json")
     """In a home with several coalitions: the assets that this one has a say on, in case it cannot be opened."""
     shares = _CoalitionSubPath("shares.json")
     """The assets that the operator shares in the coalition, with their recipients."""
@@ -136,31 +136,37 @@ class NodeDirectory:
         Raises:
             ComityError: it is not known which coalition is meant.
         """
-        if self.undecided is not None:
-            raise self.undecided
-        return self.further / self.within if self.within else self.path
+        if self.selection_error is not None:
+            raise self.selection_error
+        return self.coalitions_dir / self.coalition_dir_name if self.coalition_dir_name else self.path
 
     @property
     def has_multiple_coalitions(self) -> bool:
         """Whether the home may have further coalitions. False if this user cannot look into it."""
-        return os.path.isdir(self.further)  # noqa: PTH112  it raises no error
+        return os.path.isdir(self.coalitions_dir)  # noqa: PTH112  it raises no error
 
     def list_coalitions(self) -> list[NodeDirectory]:
         """This home once for each of its coalitions, beginning with the first."""
-        further = sorted(path.parent.name for path in self.further.glob(f"*/{COALITION_FILE}"))
-        homes = (NodeDirectory(self.path, within) for within in ("", *further))
+        additional = sorted(path.parent.name for path in self.coalitions_dir.glob(f"*/{COALITION_FILE}"))
+        homes = (NodeDirectory(self.path, dir_name) for dir_name in ("", *additional))
         return [home for home in homes if home.coalition.exists()]
 
     def list_coalitions_including_damaged(self) -> list[NodeDirectory]:
         """The same as `coalitions`, with those whose coalition file is lost."""
-        further = [NodeDirectory(self.path, path.name) for path in sorted(self.further.glob("*/"))]
-        known = [e for e in further if any(path.exists() for path in (e.coalition, e.reach, e.run_marker))]
+        additional = [NodeDirectory(self.path, path.name) for path in sorted(self.coalitions_dir.glob("*/"))]
+        known = [
+            e
+            for e in additional
+            if any(path.exists() for path in (e.coalition, e.governed_assets_file, e.run_marker))
+        ]
         return [NodeDirectory(self.path), *known] if known else self.list_coalitions()
 
     def resolve_store_path(self, configured: Path) -> Path:
         """The store of the coalition. Those of further coalitions lie beside the one that the settings name."""
         first = self.path / configured
-        return first if self.folder == self.path else first.with_stem(f"{first.stem}-{self.within}")
+        return (
+            first if self.folder == self.path else first.with_stem(f"{first.stem}-{self.coalition_dir_name}")
+        )
 
     @property
     def quoted_path(self) -> str:
@@ -185,7 +191,7 @@ class NodeDirectory:
     @property
     def run_marker(self) -> Path:
         """Exists if a node has run in the coalition, so that it may have written records."""
-        return self.folder / "has-run" if self.within else self.governed
+        return self.folder / "has-run" if self.coalition_dir_name else self.governed
 
     def get_epoch_roots_path(self, epoch: int) -> Path:
         """The roots file of an epoch, the newest one or an earlier one."""
@@ -218,16 +224,16 @@ class NodeDirectory:
 
         If the home has files of others, such as a project, git still sees those.
         """
-        is_free, folders = self.is_unused(), (self.keys, self.tokens, self.logs)
+        is_unused, folders = self.is_unused(), (self.keys, self.tokens, self.logs)
         for folder in folders:
             folder.mkdir(mode=0o700, exist_ok=True)
-        for folder in (self.path,) if is_free else folders:
-            (folder / ".gitignore").write_bytes(_IGNORE)
+        for folder in (self.path,) if is_unused else folders:
+            (folder / ".gitignore").write_bytes(_GITIGNORE_ALL)
 
     def is_unused(self) -> bool:
         """Whether the folder is missing or empty. The `.gitignore` of an earlier home does not count."""
         return not self.path.exists() or all(
-            path.name == ".gitignore" and path.is_file() and path.read_bytes() == _IGNORE
+            path.name == ".gitignore" and path.is_file() and path.read_bytes() == _GITIGNORE_ALL
             for path in self.path.iterdir()
         )
 
@@ -247,45 +253,45 @@ class NodeDirectory:
             try:
                 mode = stat.S_IMODE(folder.stat().st_mode)
             except OSError as exc:
-                cure = "To create a node directory, run `comity node init`."
+                remedy = "To create a node directory, run `comity node init`."
                 if folder == self.tokens:
-                    cure = f"Run `mkdir -m 700 {folder}`, then restart the node to generate new tokens."
-                raise ConfigError(f"{folder}: {exc.strerror}. {cure}") from exc
-            if mode & _OTHERS:
+                    remedy = f"Run `mkdir -m 700 {folder}`, then restart the node to generate new tokens."
+                raise ConfigError(f"{folder}: {exc.strerror}. {remedy}") from exc
+            if mode & _GROUP_OTHER_PERMISSIONS:
                 raise InsecurePermissionsError(
                     f"{folder} is accessible to other users (mode {mode:04o}). To fix this, run:",
                     command=f"chmod 700 {folder}",
                 )
 
 
-def find_node_directory(given: Path | None, environment: Mapping[str, str]) -> NodeDirectory:
+def find_node_directory(explicit_path: Path | None, environment: Mapping[str, str]) -> NodeDirectory:
     """Return the home that was named, else the one that `COMITY_HOME` names, else `~/.comity`.
 
     Raises:
         ConfigError: `COMITY_HOME` is empty. Another node's home could be meant.
     """
-    named = environment.get(HOME_VARIABLE)
-    if given is None and named == "":
+    env_path = environment.get(HOME_VARIABLE)
+    if explicit_path is None and env_path == "":
         raise ConfigError(
             f"{HOME_VARIABLE} is set to an empty value. Set it to the path of a node directory, or unset it."
         )
-    return NodeDirectory((given or Path(named or "~/.comity")).expanduser())
+    return NodeDirectory((explicit_path or Path(env_path or "~/.comity")).expanduser())
 
 
-def write_audit_mode_file(home: NodeDirectory, observed: AuditModePatterns) -> None:
+def write_audit_mode_file(home: NodeDirectory, audit_mode: AuditModePatterns) -> None:
     """Write which assets are under observation. The node and the bridge read it (`comity.node.client.audit_mode_file`).
 
     Raises:
         ConfigError: the file cannot be written.
     """
-    write_file(home.observed, msgspec.json.encode(observed.patterns))
+    write_file(home.audit_mode_file, msgspec.json.encode(audit_mode.patterns))
 
 
 def read_governed_file(home: NodeDirectory) -> dict[str, Any]:
     """The content of `governed.json`; empty if the file is missing or damaged."""
     try:
-        noted = msgspec.json.decode(home.governed.read_bytes(), type=dict[str, Any])
-        msgspec.convert(noted.get("signed", []), list[str])
+        content = msgspec.json.decode(home.governed.read_bytes(), type=dict[str, Any])
+        msgspec.convert(content.get("signed", []), list[str])
     except (OSError, msgspec.MsgspecError, UnicodeError, RecursionError):
         return {}
-    return noted
+    return content

@@ -50,19 +50,19 @@ def build_peer_connector(home: Path, config: Config) -> TcpConnector:
     async def connect(host: str, port: int) -> trio.SocketStream:
         if config.proxy:
             # A node that only dials out may still name a loopback address. A proxy elsewhere would take it for its own.
-            is_own = is_loopback(host.lower()) and not is_loopback(parse_proxy_url(config.proxy).host)
-            way = (
+            is_local = is_loopback(host.lower()) and not is_loopback(parse_proxy_url(config.proxy).host)
+            open_stream = (
                 trio.open_tcp_stream
-                if is_own or should_bypass_proxy(host.lower(), port)
+                if is_local or should_bypass_proxy(host.lower(), port)
                 else connect_via_proxy
             )
         else:
-            way = (
+            open_stream = (
                 partial(connect_directly_or_via_proxy, connect_via_proxy)
                 if _has_environment_proxy(host.lower(), port)
                 else trio.open_tcp_stream
             )
-        return await way(host, port)
+        return await open_stream(host, port)
 
     return connect
 

@@ -22,11 +22,11 @@ class _KeyConfigError(Exception):
     """The address or the PIN is wrong."""
 
 
-def _execute_request(p11: Any, asked: dict[str, Any]) -> dict[str, Any]:
-    path = {name: bytes.fromhex(value) for name, value in asked["path"].items()}
+def _execute_request(p11: Any, request: dict[str, Any]) -> dict[str, Any]:
+    path = {name: bytes.fromhex(value) for name, value in request["path"].items()}
     slots = [
         slot
-        for slot in p11.lib(asked["module"]).get_slots(token_present=True)
+        for slot in p11.lib(request["module"]).get_slots(token_present=True)
         if _matches_token_address(p11, slot, path)
     ]
     if not slots:
@@ -36,13 +36,13 @@ def _execute_request(p11: Any, asked: dict[str, Any]) -> dict[str, Any]:
             f"{len(slots)} tokens match this key address. Add token= or serial= to select one of these"
             " PKCS#11 devices."
         )
-    token, kind, pin = slots[0].get_token(), p11.ObjectClass, asked["pin"]
-    wanted = {p11.Attribute.LABEL: path.get("object", b"").decode(), p11.Attribute.ID: path.get("id")}
-    wanted = {name: value for name, value in wanted.items() if value}
-    if asked["message"] is None:
+    token, kind, pin = slots[0].get_token(), p11.ObjectClass, request["pin"]
+    key_attributes = {p11.Attribute.LABEL: path.get("object", b"").decode(), p11.Attribute.ID: path.get("id")}
+    key_attributes = {name: value for name, value in key_attributes.items() if value}
+    if request["message"] is None:
         # Most tokens show a public key without a login.
         with token.open() as session, suppress(_KeyConfigError):
-            return _export_public_key(p11, _find_single_key(p11, session, kind.PUBLIC_KEY, wanted))
+            return _export_public_key(p11, _find_single_key(p11, session, kind.PUBLIC_KEY, key_attributes))
     flags = p11.TokenFlag
     if pin is None and token.flags & flags.PROTECTED_AUTHENTICATION_PATH:
         pin = p11.PROTECTED_AUTH
@@ -54,12 +54,12 @@ def _execute_request(p11: Any, asked: dict[str, Any]) -> dict[str, Any]:
             " token vendor's tool first."
         )
     with token.open(user_pin=pin) as session:
-        key = _find_single_key(p11, session, kind.PRIVATE_KEY, wanted)
-        if asked["message"] is None:
+        key = _find_single_key(p11, session, kind.PRIVATE_KEY, key_attributes)
+        if request["message"] is None:
             return _export_public_key(
                 p11, _find_single_key(p11, session, kind.PUBLIC_KEY, {p11.Attribute.ID: key.id})
             )
-        return {"signature": _sign(p11, key, bytes.fromhex(asked["message"]), asked["pin"]).hex()}
+        return {"signature": _sign(p11, key, bytes.fromhex(request["message"]), request["pin"]).hex()}
 
 
 def _matches_token_address(p11: Any, slot: Any, path: dict[str, bytes]) -> bool:
@@ -67,19 +67,19 @@ def _matches_token_address(p11: Any, slot: Any, path: dict[str, bytes]) -> bool:
         token = slot.get_token()
     except (p11.TokenNotPresent, p11.TokenNotRecognised):
         return False
-    named = {"token": token.label, "manufacturer": token.manufacturer_id, "model": token.model}
-    has = {name: text.encode() for name, text in named.items()}
-    has |= {"serial": token.serial.rstrip(b" \0"), "slot-id": b"%d" % slot.slot_id}
+    labels = {"token": token.label, "manufacturer": token.manufacturer_id, "model": token.model}
+    token_attributes = {name: text.encode() for name, text in labels.items()}
+    token_attributes |= {"serial": token.serial.rstrip(b" \0"), "slot-id": b"%d" % slot.slot_id}
     is_ready = bool(token.flags & p11.TokenFlag.TOKEN_INITIALIZED)
-    return is_ready and all(path.get(name, value) == value for name, value in has.items())
+    return is_ready and all(path.get(name, value) == value for name, value in token_attributes.items())
 
 
-def _find_single_key(p11: Any, session: Any, kind: Any, wanted: dict[Any, Any]) -> Any:
-    keys = list(session.get_objects({p11.Attribute.CLASS: kind, **wanted}))
+def _find_single_key(p11: Any, session: Any, kind: Any, key_attributes: dict[Any, Any]) -> Any:
+    keys = list(session.get_objects({p11.Attribute.CLASS: kind, **key_attributes}))
     if len(keys) != 1:
-        what = "public" if kind == p11.ObjectClass.PUBLIC_KEY else "private"
+        key_kind = "public" if kind == p11.ObjectClass.PUBLIC_KEY else "private"
         raise _KeyConfigError(
-            f"{len(keys)} {what} keys on the token match this key address. Use object= or id= to select"
+            f"{len(keys)} {key_kind} keys on the token match this key address. Use object= or id= to select"
             " exactly one."
         )
     return keys[0]
@@ -96,16 +96,18 @@ def _export_public_key(p11: Any, key: Any) -> dict[str, Any]:
 
 
 def _sign(p11: Any, key: Any, message: bytes, pin: str | None) -> bytes:
-    again: dict[str, str] = {}
+    pin_argument: dict[str, str] = {}
     with suppress(p11.AttributeTypeInvalid):
         # Some smart cards want the PIN for each signature.
-        again = {"pin": pin} if pin and key[p11.Attribute.ALWAYS_AUTHENTICATE] else {}
+        pin_argument = {"pin": pin} if pin and key[p11.Attribute.ALWAYS_AUTHENTICATE] else {}
     if key.key_type == p11.KeyType.EC:
-        return bytes(key.sign(hashlib.sha256(message).digest(), mechanism=p11.Mechanism.ECDSA, **again))
-    return bytes(key.sign(message, mechanism=p11.Mechanism.EDDSA, **again))
+        return bytes(
+            key.sign(hashlib.sha256(message).digest(), mechanism=p11.Mechanism.ECDSA, **pin_argument)
+        )
+    return bytes(key.sign(message, mechanism=p11.Mechanism.EDDSA, **pin_argument))
 
 
-def handle_request(asked: dict[str, Any]) -> dict[str, Any]:
+def handle_request(request: dict[str, Any]) -> dict[str, Any]:
     """Do what a request asks for. An error of the token becomes a sentence."""
     try:
         p11: Any = importlib.import_module("pkcs11")
@@ -117,7 +119,7 @@ def handle_request(asked: dict[str, Any]) -> dict[str, Any]:
             )
         }
     try:
-        return _execute_request(p11, asked)
+        return _execute_request(p11, request)
     except _KeyConfigError as exc:
         return {"wrong": str(exc)}
     except (p11.PinIncorrect, p11.PinInvalid, p11.PinLenRange):

@@ -12,9 +12,9 @@ from comity.node.client.pool_schemas import OfferRequest
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_file, translate_os_errors, write_file
 from comity.protocol.errors import ConfigError
-from comity.protocol.pooling.files import POOLED_BYTES_KEPT, AggregatesFile
+from comity.protocol.pooling.files import POOLED_STORED_BYTES_MAX, AggregatesFile
 
-FILE_BYTES_MAX: Final = 4 * POOLED_BYTES_KEPT
+FILE_BYTES_MAX: Final = 4 * POOLED_STORED_BYTES_MAX
 T = TypeVar("T")
 
 
@@ -28,8 +28,8 @@ class StoredStatistics(msgspec.Struct, frozen=True):
     is_governed: bool = False
 
 
-def save_offer_details(home: NodeDirectory, offer: bytes, form: OfferRequest) -> None:
-    _write_msgpack(home.pooling / f"{offer.hex()}.offer", form)
+def save_offer_details(home: NodeDirectory, offer: bytes, details: OfferRequest) -> None:
+    _write_msgpack(home.pooling / f"{offer.hex()}.offer", details)
 
 
 def load_offer_details(home: NodeDirectory, offer: bytes) -> OfferRequest | None:
@@ -37,8 +37,8 @@ def load_offer_details(home: NodeDirectory, offer: bytes) -> OfferRequest | None
     return _read_msgpack(home.pooling / f"{offer.hex()}.offer", OfferRequest)
 
 
-def save_statistics(home: NodeDirectory, version: bytes, kept: StoredStatistics) -> None:
-    _write_msgpack(home.pooling / f"{version.hex()}.figures", kept)
+def save_statistics(home: NodeDirectory, version: bytes, statistics: StoredStatistics) -> None:
+    _write_msgpack(home.pooling / f"{version.hex()}.figures", statistics)
 
 
 def load_statistics(home: NodeDirectory, version: bytes) -> StoredStatistics | None:
@@ -65,7 +65,7 @@ def _write_msgpack(path: Path, value: object) -> None:
     write_file(path, msgspec.msgpack.encode(value))
 
 
-def _read_msgpack(path: Path, form: type[T]) -> T | None:
+def _read_msgpack(path: Path, value_type: type[T]) -> T | None:
     with suppress(ConfigError, msgspec.DecodeError):
-        return msgspec.msgpack.decode(read_file(path, FILE_BYTES_MAX)[0], type=form)
+        return msgspec.msgpack.decode(read_file(path, FILE_BYTES_MAX)[0], type=value_type)
     return None

@@ -15,9 +15,9 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.toml_document import TomlDocument, parse_toml
 
 OWNER_ONLY: Final = 0o600
-PUBLIC: Final = 0o644
-_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
-_READING: Final = os.O_RDONLY | getattr(os, "O_NONBLOCK", 0) | getattr(os, "O_BINARY", 0)
+WORLD_READABLE: Final = 0o644
+_GROUP_OTHER_PERMISSIONS: Final = stat.S_IRWXG | stat.S_IRWXO
+_READ_FLAGS: Final = os.O_RDONLY | getattr(os, "O_NONBLOCK", 0) | getattr(os, "O_BINARY", 0)
 """Non-blocking, or opening a pipe would wait for its writer. Windows has only the last flag, and POSIX lacks it."""
 
 
@@ -26,19 +26,19 @@ class InsecurePermissionsError(ConfigError):
 
 
 @contextmanager
-def translate_os_errors(path: Path, doing: str) -> Generator[None, None, None]:
+def translate_os_errors(path: Path, action: str) -> Generator[None, None, None]:
     """Turn errors of the file system into `ConfigError`. `doing` is a word such as `read`, `written` or `made`."""
     try:
         yield
     except OSError as exc:
         folder = path.parent
-        if doing == "written" and isinstance(exc, FileNotFoundError):
+        if action == "written" and isinstance(exc, FileNotFoundError):
             raise ConfigError(
                 f"{path} could not be written, because the directory {folder} does not exist. Create it"
                 " first."
             ) from exc
         raise ConfigError(
-            f"{path} could not be {'created' if doing == 'made' else doing}: {exc.strerror or exc}"
+            f"{path} could not be {'created' if action == 'made' else action}: {exc.strerror or exc}"
         ) from exc
 
 
@@ -51,29 +51,29 @@ def read_file(path: Path, bytes_max: int) -> tuple[bytes, bool]:
         ConfigError: it is missing, unreadable, longer than `bytes_max`, or not a regular file.
     """
     with translate_os_errors(path, "read"):
-        descriptor = os.open(path, _READING)
+        descriptor = os.open(path, _READ_FLAGS)
         with os.fdopen(descriptor, "rb") as file:
-            state = os.fstat(descriptor)
-            if not stat.S_ISREG(state.st_mode):
+            file_stat = os.fstat(descriptor)
+            if not stat.S_ISREG(file_stat.st_mode):
                 raise ConfigError(f"{path} is not a regular file.")
             data = file.read(bytes_max + 1)
     if len(data) > bytes_max:
         raise ConfigError(f"{path} exceeds the size limit of {bytes_max} bytes.")
     owners = (os.geteuid(), 0) if hasattr(os, "geteuid") else ()
-    foreign = state.st_uid not in owners
-    return data, foreign or bool(stat.S_IMODE(state.st_mode) & _OTHERS)
+    foreign = file_stat.st_uid not in owners
+    return data, foreign or bool(stat.S_IMODE(file_stat.st_mode) & _GROUP_OTHER_PERMISSIONS)
 
 
-def read_private_file(path: Path, bytes_max: int, what: str) -> bytes:
+def read_private_file(path: Path, bytes_max: int, description: str) -> bytes:
     """Read a file that is for its owner alone. `what` names it in the error.
 
     Raises:
         ConfigError: as `read_file`, or others may read or write it.
     """
-    data, shared = read_file(path, bytes_max)
-    if shared:
+    data, is_exposed = read_file(path, bytes_max)
+    if is_exposed:
         raise InsecurePermissionsError(
-            f"The {what} {path} is readable or writable by other users. To fix this, run:",
+            f"The {description} {path} is readable or writable by other users. To fix this, run:",
             command=f"chmod 600 {path}",
         )
     return data
@@ -95,10 +95,10 @@ def write_file(
     Raises:
         ConfigError: it cannot be written, is there already and `replace` is false, or is a device or a pipe.
     """
-    draft = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
+    temp_path = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     with translate_os_errors(path, "written"):
         require_no_device(path)
-        descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, OWNER_ONLY)
+        descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, OWNER_ONLY)
         try:
             with os.fdopen(descriptor, "wb") as file:
                 os.fchmod(descriptor, mode)
@@ -108,12 +108,12 @@ def write_file(
                 file.flush()
                 os.fsync(descriptor)
             if replace:
-                draft.replace(path)
+                temp_path.replace(path)
             else:
                 # A hard link, unlike a rename, fails if the name is taken.
-                path.hardlink_to(draft)
+                path.hardlink_to(temp_path)
         finally:
-            draft.unlink(missing_ok=True)
+            temp_path.unlink(missing_ok=True)
         sync_folder(path.parent)
 
 
@@ -135,8 +135,12 @@ def sync_folder(folder: Path) -> None:
         os.close(descriptor)
 
 
-def _change_owner(descriptor: int, wanted: os.stat_result) -> None:
+def _change_owner(descriptor: int, target_stat: os.stat_result) -> None:
     """Change a file's owner, if it has another. The systemd unit forbids that call, also to root."""
-    now = os.fstat(descriptor)
-    if (now.st_uid, now.st_gid) != (wanted.st_uid, wanted.st_gid):
-        os.fchown(descriptor, wanted.st_uid, wanted.st_gid)
+    current_stat = os.fstat(descriptor)
+    if (current_stat.st_uid, current_stat.st_gid) != (target_stat.st_uid, target_stat.st_gid):
+        os.fchown(descriptor, target_stat.st_uid, target_stat.st_gid)
+
+
+# Aliases for the names in earlier releases.
+PUBLIC = WORLD_READABLE

@@ -63,8 +63,8 @@ def remember_device(home: NodeDirectory, device: SigningDevice, place: NodeDirec
 
 
 def is_confirmed(home: NodeDirectory, entry: RememberedDevice) -> bool:
-    note = _get_confirmation_path(home, entry)
-    return note is not None and os.path.exists(note)  # noqa: PTH110  it raises no error
+    marker = _get_confirmation_path(home, entry)
+    return marker is not None and os.path.exists(marker)  # noqa: PTH110  it raises no error
 
 
 def get_confirmed_device(home: NodeDirectory, entry: RememberedDevice) -> SigningDevice:
@@ -98,19 +98,19 @@ def get_confirmed_device(home: NodeDirectory, entry: RememberedDevice) -> Signin
 
 def _record_confirmation(home: NodeDirectory, entry: RememberedDevice) -> None:
     # Without the note, the user is asked each time.
-    if (note := _get_confirmation_path(home, entry)) is not None:
+    if (marker := _get_confirmation_path(home, entry)) is not None:
         with suppress(OSError):
-            note.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            note.touch()
+            marker.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            marker.touch()
 
 
 def _get_confirmation_path(home: NodeDirectory, entry: RememberedDevice) -> Path | None:
     """The file whose existence confirms an entry. None if it would lie in the node directory, or nowhere."""
     with suppress(ConfigError):
-        folder, place = get_state_root().with_name("comity-keys"), home.path.resolve()
+        folder, home_path = get_state_root().with_name("comity-keys"), home.path.resolve()
         # The path as written counts, too: the node could turn a folder of its own into a link.
-        if not any(parent.resolve() == place for parent in (*folder.parents, *folder.resolve().parents)):
-            return folder / sha256(os.fsencode(place) + b"\0" + msgspec.json.encode(entry)).hex()
+        if not any(parent.resolve() == home_path for parent in (*folder.parents, *folder.resolve().parents)):
+            return folder / sha256(os.fsencode(home_path) + b"\0" + msgspec.json.encode(entry)).hex()
     return None
 
 

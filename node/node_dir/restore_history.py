@@ -21,9 +21,9 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 RESTORES_FILE: Final = "restored.json"
-NOTE_BYTES_MAX: Final = 1_048_576
+FILE_BYTES_MAX: Final = 1_048_576
 """Bytes of the note. They hold thousands of restores."""
-_FORM: Final = Annotated[tuple[RestoreEntry, ...], msgspec.Meta(min_length=1)]
+_RESTORES_SCHEMA: Final = Annotated[tuple[RestoreEntry, ...], msgspec.Meta(min_length=1)]
 
 
 def read_restores(home: NodeDirectory) -> Sequence[RestoreEntry]:
@@ -42,7 +42,9 @@ def read_restores(home: NodeDirectory) -> Sequence[RestoreEntry]:
 @lru_cache(maxsize=16)
 def _read_restores_cached(path: Path, written_ns: int, _inode: int) -> Sequence[RestoreEntry]:
     with suppress(ConfigError, msgspec.DecodeError, UnicodeDecodeError):
-        restores: Sequence[RestoreEntry] = msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=_FORM)
+        restores: Sequence[RestoreEntry] = msgspec.json.decode(
+            read_file(path, FILE_BYTES_MAX)[0], type=_RESTORES_SCHEMA
+        )
         return restores
     return (RestoreEntry(0, written_ns // 1_000_000_000, written_ns // 1_000),)
 
@@ -66,7 +68,10 @@ def format_renew_command(home: NodeDirectory) -> str:
 def attach_restore_history(restored: RestoreState, home: NodeDirectory) -> None:
     """Let a core follow the note. A note comes with a new key, so a node that starts without one never needs it."""
     if read_restores(home):
-        restored.read, restored.command = partial(read_restores, home), format_confirm_command(home)
+        restored.read_restores, restored.confirm_command = (
+            partial(read_restores, home),
+            format_confirm_command(home),
+        )
 
 
 def describe_restores(home: NodeDirectory, since: int = 0) -> list[str]:
@@ -75,9 +80,9 @@ def describe_restores(home: NodeDirectory, since: int = 0) -> list[str]:
     A restore from before the period is named, too, unless the operator had confirmed it by then.
     """
     restores = read_restores(home)
-    sentences: list[str] = []
-    for place, restore in enumerate(restores):
-        confirmed = next((later.confirmed for later in restores[place:] if later.confirmed), 0)
+    messages: list[str] = []
+    for index, restore in enumerate(restores):
+        confirmed = next((later.confirmed for later in restores[index:] if later.confirmed), 0)
         if 0 < confirmed < since:
             continue
         state = (
@@ -85,8 +90,8 @@ def describe_restores(home: NodeDirectory, since: int = 0) -> list[str]:
             if confirmed
             else "The operator has not confirmed that the node's lists and credentials are up to date."
         )
-        sentences.append(f"{describe_restore(restore)} {state}")
-    return sentences
+        messages.append(f"{describe_restore(restore)} {state}")
+    return messages
 
 
 def describe_restore(restore: RestoreEntry) -> str:

@@ -23,7 +23,7 @@ from comity.protocol.exchange.sealing import compute_secret_id
 SECRET_BYTES: Final = 32
 IDS_BYTES_MAX: Final = 65_536
 """Thousands of secrets."""
-_IDS: Final = "sealing.ids"
+_IDS_FILE: Final = "sealing.ids"
 
 
 def _get_secret_path(home: NodeDirectory, name: bytes) -> Path:
@@ -31,7 +31,7 @@ def _get_secret_path(home: NodeDirectory, name: bytes) -> Path:
 
 
 def _read_secret_ids(home: NodeDirectory) -> list[bytes]:
-    path = home.keys / _IDS
+    path = home.keys / _IDS_FILE
     text = read_file(path, IDS_BYTES_MAX)[0].decode(errors="replace") if path.exists() else ""
     return list(map(bytes.fromhex, re.findall(r"\b[0-9a-f]{16}\b", text)))
 
@@ -49,47 +49,49 @@ def read_sealing_secret(home: NodeDirectory, name: bytes) -> bytes:
 
 def read_all_sealing_secrets(home: NodeDirectory) -> dict[bytes, bytes]:
     """The secrets that a home has, by their ids. Raises: ConfigError: a file cannot be read."""
-    held = (read_file(path, SECRET_BYTES)[0] for path in sorted(home.keys.glob("sealing-*.secret")))
-    return {compute_secret_id(secret): secret for secret in held}
+    stored_secrets = (read_file(path, SECRET_BYTES)[0] for path in sorted(home.keys.glob("sealing-*.secret")))
+    return {compute_secret_id(secret): secret for secret in stored_secrets}
 
 
 def read_current_sealing_secret(home: NodeDirectory) -> bytes:
     """The secret that seals new versions.
 
     Raises:
-        ConfigError: there is none yet, or as `secret_named`.
+        ConfigError: there is none yet, or as `read_sealing_secret`.
     """
-    if not (listed := _read_secret_ids(home)):
+    if not (listed_ids := _read_secret_ids(home)):
         raise ConfigError(
             "Comity doesn't seal data until the sealing secret has been backed up. To create a backup, run"
             f" `comity node backup FILE --home {home.quoted_path}`."
         )
-    return read_sealing_secret(home, listed[-1])
+    return read_sealing_secret(home, listed_ids[-1])
 
 
 def build_sealing_backup_files(home: NodeDirectory, *, renew: bool) -> dict[str, bytes]:
     """The files of all secrets, by their names in the home. A new secret is among them if the home never had one.
 
     Raises:
-        ConfigError: as `secret_named`. A backup without that secret could replace the last one that has it.
+        ConfigError: as `read_sealing_secret`. A backup without that secret could replace the last one that has it.
     """
-    listed = _read_secret_ids(home)
-    held = {name: secret for name, secret in read_all_sealing_secrets(home).items() if name not in listed}
+    listed_ids = _read_secret_ids(home)
+    stored_secrets = {
+        name: secret for name, secret in read_all_sealing_secrets(home).items() if name not in listed_ids
+    }
     try:
-        held |= {name: read_sealing_secret(home, name) for name in listed}
+        stored_secrets |= {name: read_sealing_secret(home, name) for name in listed_ids}
     except ConfigError as exc:
         raise ConfigError(
-            f"{exc} If the secret is permanently lost, delete its line from keys/{_IDS}."
+            f"{exc} If the secret is permanently lost, delete its line from keys/{_IDS_FILE}."
         ) from exc
-    if renew or not listed:
+    if renew or not listed_ids:
         new = secrets.token_bytes(SECRET_BYTES)
-        held[compute_secret_id(new)] = new
-    files = {f"keys/{_get_secret_path(home, name).name}": secret for name, secret in held.items()}
-    return files | {f"keys/{_IDS}": "".join(f"{name.hex()}\n" for name in held).encode()}
+        stored_secrets[compute_secret_id(new)] = new
+    files = {f"keys/{_get_secret_path(home, name).name}": secret for name, secret in stored_secrets.items()}
+    return files | {f"keys/{_IDS_FILE}": "".join(f"{name.hex()}\n" for name in stored_secrets).encode()}
 
 
 def install_backed_up_secrets(home: NodeDirectory, files: Mapping[str, bytes]) -> None:
     """Give a home the secrets that a backup holds now. Raises: ConfigError: the disk refuses."""
     new = {name: data for name, data in files.items() if not (home.path / name).exists()}
-    for name, data in (new | {f"keys/{_IDS}": files[f"keys/{_IDS}"]} if new else {}).items():
+    for name, data in (new | {f"keys/{_IDS_FILE}": files[f"keys/{_IDS_FILE}"]} if new else {}).items():
         write_file(home.path / name, data, owner=home.keys)

@@ -15,7 +15,7 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_file, write_file
 from comity.protocol.errors import ConfigError
 
-NOTE_BYTES_MAX: Final = 64 * 1_048_576
+FILE_BYTES_MAX: Final = 64 * 1_048_576
 """More than a hundred thousand shares."""
 T = TypeVar("T")
 
@@ -41,15 +41,15 @@ def read_partner_shares(home: NodeDirectory) -> PartnerShares:
 def write_partner_shares(home: NodeDirectory, shares: PartnerShares) -> None:
     """Store partners' listings durably. Raises `ConfigError` if they are too large or cannot be written."""
     data = msgspec.json.encode(shares)
-    if len(data) > NOTE_BYTES_MAX:
-        raise ConfigError(f"{home.partner_shares} would exceed the size limit of {NOTE_BYTES_MAX:,} bytes.")
+    if len(data) > FILE_BYTES_MAX:
+        raise ConfigError(f"{home.partner_shares} would exceed the size limit of {FILE_BYTES_MAX:,} bytes.")
     write_file(home.partner_shares, data)
 
 
-def update_partner_shared_assets(home: NodeDirectory, listed: Iterable[str] = ()) -> set[str]:
+def update_partner_shared_assets(home: NodeDirectory, current_assets: Iterable[str] = ()) -> set[str]:
     """The assets that partners have ever listed as shared, with those that they list now."""
     known = _read_json_file(home.shared_by_partners, set[str]) or set()
-    if new := set(listed) - known:
+    if new := set(current_assets) - known:
         try:
             write_file(home.shared_by_partners, msgspec.json.encode(sorted(known | new)))
         except ConfigError as exc:
@@ -57,11 +57,11 @@ def update_partner_shared_assets(home: NodeDirectory, listed: Iterable[str] = ()
     return known | new
 
 
-def _read_json_file(path: Path, form: type[T]) -> T | None:
+def _read_json_file(path: Path, value_type: type[T]) -> T | None:
     if not path.exists():
         return None
     try:
-        return msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=form)
+        return msgspec.json.decode(read_file(path, FILE_BYTES_MAX)[0], type=value_type)
     except (ConfigError, msgspec.DecodeError, UnicodeDecodeError) as exc:
         log.warning("shares_unusable", detail=f"{path}: {exc}")
         return None

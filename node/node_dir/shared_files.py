@@ -28,10 +28,10 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.exchange import sealing
 from comity.protocol.serialization.identifiers import sha256
 
-UNRECORDED_S: Final = 86_400
+UNRECORDED_FILE_TTL_S: Final = 86_400
 """How long a file waits for its record. A store may take hours to write the same table."""
-_SEALED: Final = ".sealed"
-_HASHED_BYTES: Final = 1_048_576
+_SEALED_SUFFIX: Final = ".sealed"
+_HASH_CHUNK_BYTES: Final = 1_048_576
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ class SharedFileStore:
     def __init__(self, root: Path, bytes_max: int) -> None:
         self._root, self._bytes_max = root, bytes_max
         self._lock = threading.RLock()
-        self._used: int | None = None
+        self._used_bytes: int | None = None
 
     def get_folder(self, asset: str, partition: str | None = None) -> Path:
         folder = self._root / _hash_folder_name(asset)
@@ -84,7 +84,7 @@ class SharedFileStore:
 
     def get_version_path(self, version: MaterializationRecord) -> Path:
         digest = (version.shared or version.content).digest.hex()
-        name = f"{version.generation}-{digest}{_SEALED if version.seal else ''}"
+        name = f"{version.generation}-{digest}{_SEALED_SUFFIX if version.seal else ''}"
         return self.get_folder(version.asset, version.partition) / name
 
     def list_folders(self, asset: str | None = None) -> list[Path]:
@@ -103,58 +103,60 @@ class SharedFileStore:
             Refused: `shares_full`; `transfer_broken`: earlier parts are missing, or the file has another digest.
         """
         folder = self.get_folder(upload.asset, upload.partition)
-        draft, whole = (
+        partial_path, final_name = (
             folder / f"{upload.generation}-{upload.start.hex()}.part",
             f"{upload.generation}-{digest}",
         )
         try:
-            if digest and any((folder / name).exists() for name in (whole, whole + _SEALED)):
-                self._delete_files([draft])
+            if digest and any((folder / name).exists() for name in (final_name, final_name + _SEALED_SUFFIX)):
+                self._delete_files([partial_path])
                 return
-            self._append_chunk(draft, offset, data)
+            self._append_chunk(partial_path, offset, data)
             if digest:
-                self._finalize_upload(draft, folder / whole, upload, digest, salted=salted)
+                self._finalize_upload(partial_path, folder / final_name, upload, digest, salted=salted)
         except FileNotFoundError:
             raise _build_transfer_error("earlier parts of the upload are missing") from None
         except OSError as exc:
-            self._delete_files([draft])
-            self._used = None
+            self._delete_files([partial_path])
+            self._used_bytes = None
             text = f"The node can't store the shared file in {self._root}: {exc.strerror}"
             raise RequestRefusedError(
                 "shares_full", text, hint="Free up space on that disk, then run the step again."
             ) from exc
         except RequestRefusedError:
-            self._delete_files([draft])
+            self._delete_files([partial_path])
             raise
 
-    def _append_chunk(self, draft: Path, offset: int, data: bytes) -> None:
+    def _append_chunk(self, partial_path: Path, offset: int, data: bytes) -> None:
         with self._lock:
-            before = get_file_size(draft) or 0
+            before = get_file_size(partial_path) or 0
             if before < offset:
                 raise _build_transfer_error("earlier parts of the upload are missing")
-            self._reserve_quota(draft, offset + len(data) - before)
+            self._reserve_quota(partial_path, offset + len(data) - before)
             if not offset:
-                for folder in (self._root, draft.parent.parent, draft.parent):
+                for folder in (self._root, partial_path.parent.parent, partial_path.parent):
                     with suppress(FileExistsError):
                         folder.mkdir(0o700)
                         sync_folder(folder.parent)
-            with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600), "wb") as file:
+            with os.fdopen(
+                os.open(partial_path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600), "wb"
+            ) as file:
                 file.seek(offset)
                 file.write(data)
                 file.truncate()
 
-    def _reserve_quota(self, draft: Path, more: int) -> None:
+    def _reserve_quota(self, partial_path: Path, extra_bytes: int) -> None:
         """Count further bytes. If they exceed the quota, the files of earlier attempts go first."""
-        if self._used is None:
-            self._used = self.compute_folder_size(self._root)
-        if self._used + more > self._bytes_max:
+        if self._used_bytes is None:
+            self._used_bytes = self.compute_folder_size(self._root)
+        if self._used_bytes + extra_bytes > self._bytes_max:
             attempts = (
                 path
-                for path in _list_directory(draft.parent)
-                if _parse_generation(path) >= _parse_generation(draft)
+                for path in _list_directory(partial_path.parent)
+                if _parse_generation(path) >= _parse_generation(partial_path)
             )
-            self._delete_files([path for path in attempts if path != draft])
-        if self._used + more > self._bytes_max:
+            self._delete_files([path for path in attempts if path != partial_path])
+        if self._used_bytes + extra_bytes > self._bytes_max:
             raise RequestRefusedError(
                 "shares_full",
                 f"Storing this file would exceed the node's quota of {self._bytes_max:,} bytes for shared"
@@ -164,30 +166,32 @@ class SharedFileStore:
                     " asset. To see the size of each share, run `comity share`."
                 ),
             )
-        self._used += more
+        self._used_bytes += extra_bytes
 
     def _finalize_upload(
-        self, draft: Path, whole: Path, upload: Upload, digest: str, *, salted: bool
+        self, partial_path: Path, final_path: Path, upload: Upload, digest: str, *, salted: bool
     ) -> None:
-        with draft.open("rb") as file:
+        with partial_path.open("rb") as file:
             sealed_digest = _read_sealed_digest(file, upload)
             if (sealed_digest or _compute_unsealed_digest(file, salted=salted)) != digest:
                 raise _build_transfer_error("its digest doesn't match the one that the step reported")
             os.fsync(file.fileno())
-        draft.replace(whole.with_name(whole.name + _SEALED) if sealed_digest else whole)
-        sync_folder(whole.parent)
+        partial_path.replace(
+            final_path.with_name(final_path.name + _SEALED_SUFFIX) if sealed_digest else final_path
+        )
+        sync_folder(final_path.parent)
 
-    def prune_partition(self, wanted: RetainedFiles) -> None:
+    def prune_partition(self, retained: RetainedFiles) -> None:
         """Delete the other files of a partition. Those of a later generation wait for their record."""
 
         def should_retain(path: Path) -> bool:
-            if _parse_generation(path) <= wanted.generation:
-                return path.name in wanted.names
+            if _parse_generation(path) <= retained.generation:
+                return path.name in retained.names
             with suppress(OSError):
-                return time.time() - path.stat().st_mtime < UNRECORDED_S
+                return time.time() - path.stat().st_mtime < UNRECORDED_FILE_TTL_S
             return True
 
-        self._delete_files([path for path in _list_directory(wanted.folder) if not should_retain(path)])
+        self._delete_files([path for path in _list_directory(retained.folder) if not should_retain(path)])
 
     def remove_asset_folder(self, folder: Path) -> None:
         """Delete the folder of an asset."""
@@ -202,13 +206,13 @@ class SharedFileStore:
             with self._lock, suppress(OSError):
                 size = path.stat().st_size
                 path.unlink()
-                if self._used is not None:
-                    self._used -= size
+                if self._used_bytes is not None:
+                    self._used_bytes -= size
 
 
-def read_range(heading: bytes, paths: Sequence[Path], offset: int, length: int) -> bytes:
+def read_range(header: bytes, paths: Sequence[Path], offset: int, length: int) -> bytes:
     """A heading, and after it the bytes of some files, beginning at an offset in the first. Raises `OSError`."""
-    parts = [heading]
+    parts = [header]
     for path in paths:
         with path.open("rb", buffering=0) as file:
             parts.append(os.pread(file.fileno(), length, offset))
@@ -225,15 +229,15 @@ def _parse_generation(path: Path) -> int:
     return int(number) if number.isdecimal() else 0
 
 
-def _build_transfer_error(why: str) -> RequestRefusedError:
+def _build_transfer_error(reason: str) -> RequestRefusedError:
     return RequestRefusedError(
-        "transfer_broken", f"The node did not receive the complete file to share with partners: {why}."
+        "transfer_broken", f"The node did not receive the complete file to share with partners: {reason}."
     )
 
 
 def _read_sealed_digest(file: BinaryIO, upload: Upload) -> str:
     """The digest that a file states, if it is sealed under the key of this start. Otherwise it is empty."""
-    first = file.read(sealing.HEADING_BYTES_MAX)
+    first = file.read(sealing.SEALED_HEADER_BYTES_MAX)
     if not first.startswith(sealing.MAGIC):
         return ""
     try:
@@ -242,18 +246,18 @@ def _read_sealed_digest(file: BinaryIO, upload: Upload) -> str:
         return ""
     if seal[sealing.SECRET_ID_BYTES :] != sealing.derive_seal_salt(upload.start, upload.partition):
         return ""
-    file.seek(-sealing.ENDING.size, os.SEEK_END)
-    digest: bytes = sealing.ENDING.unpack(file.read())[0]
+    file.seek(-sealing.SEALED_FOOTER.size, os.SEEK_END)
+    digest: bytes = sealing.SEALED_FOOTER.unpack(file.read())[0]
     return digest.hex()
 
 
 def _compute_unsealed_digest(file: BinaryIO, *, salted: bool) -> str:
-    left, hashing = (
+    remaining, hasher = (
         file.seek(0, os.SEEK_END) - (sealing.CONTENT_SALT_BYTES if salted else 0),
         hashlib.sha256(),
     )
     file.seek(0)
-    while part := file.read(max(0, min(left, _HASHED_BYTES))):
-        hashing.update(part)
-        left -= len(part)
-    return sealing.compute_salted_digest(hashing.hexdigest(), file.read())
+    while chunk := file.read(max(0, min(remaining, _HASH_CHUNK_BYTES))):
+        hasher.update(chunk)
+        remaining -= len(chunk)
+    return sealing.compute_salted_digest(hasher.hexdigest(), file.read())

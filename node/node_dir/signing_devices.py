@@ -40,17 +40,28 @@ TIMEOUT_VARIABLE: Final = "COMITY_KEY_TIMEOUT_S"
 """Seconds that a token or a key service may take for one signature. Default: 60."""
 TIMEOUT_S: Final = 60
 """The time for one signature. A person may have to touch the token, or to approve the request."""
-SLOW_S: Final = 2
+WAIT_NOTICE_AFTER_S: Final = 2
 """After this time the command says that it waits: a token or a key service usually takes less."""
 OUTPUT_BYTES_MAX: Final = 65_536
 """The output of a program that signs. A signature takes 100 bytes; the rest is for its warnings."""
 PIN_BYTES_MAX: Final = 1_024
 """Some tokens take a user's name and a password as their PIN."""
-_PATH: Final = ("token", "manufacturer", "model", "serial", "slot-id", "object", "id", "type")
-_QUERY: Final = ("module-path", "pin-source")
-_LIKE_ADDRESS: Final = re.compile(r"$|\s*[A-Za-z][\w+-]*:|(?!\./).*([?;]| --?\w)")
+_PKCS11_PATH_ATTRIBUTES: Final = (
+    "token",
+    "manufacturer",
+    "model",
+    "serial",
+    "slot-id",
+    "object",
+    "id",
+    "type",
+)
+_PKCS11_QUERY_ATTRIBUTES: Final = ("module-path", "pin-source")
+_ADDRESS_LIKE_PATTERN: Final = re.compile(r"$|\s*[A-Za-z][\w+-]*:|(?!\./).*([?;]| --?\w)")
 """An empty text, a scheme, or the signs of an address or a command that lacks its scheme."""
-_FORMS: Final = "pkcs11:token=NAME;object=NAME?module-path=FILE or command:PROGRAM ARGUMENTS?public-key=FILE"
+_ADDRESS_FORMATS: Final = (
+    "pkcs11:token=NAME;object=NAME?module-path=FILE or command:PROGRAM ARGUMENTS?public-key=FILE"
+)
 
 
 class SigningDevice:
@@ -71,23 +82,23 @@ class SigningDevice:
         self._failure: ComityError | None = None
         scheme, _, rest = address.partition(":")
         rest, *files = re.split(r"[?&]public-key=", rest, maxsplit=1)
-        self._words: list[str] = []
+        self._command_args: list[str] = []
         if scheme.lower() == "pkcs11":
             path, _, query = rest.partition("?")
             self._path, self._query = (
-                _parse_pkcs11_attributes(path, ";", _PATH),
-                _parse_pkcs11_attributes(query, "&", _QUERY),
+                _parse_pkcs11_attributes(path, ";", _PKCS11_PATH_ATTRIBUTES),
+                _parse_pkcs11_attributes(query, "&", _PKCS11_QUERY_ATTRIBUTES),
             )
             self.name = f"pkcs11:{path}"
-            is_whole = bool(self._query.get("module-path"))
+            is_complete = bool(self._query.get("module-path"))
         else:
             with suppress(ValueError):
-                self._words = shlex.split(rest)
-            self.name = f"command:{''.join(self._words[:1])}"
-            is_whole = scheme == "command" and bool(self._words and files)
-        if not is_whole:
+                self._command_args = shlex.split(rest)
+            self.name = f"command:{''.join(self._command_args[:1])}"
+            is_complete = scheme == "command" and bool(self._command_args and files)
+        if not is_complete:
             raise ConfigError(
-                f"Invalid key address. Expected {_FORMS}. If you meant a new key file, start the path with"
+                f"Invalid key address. Expected {_ADDRESS_FORMATS}. If you meant a new key file, start the path with"
                 " `./`."
             )
         if files and public is None:
@@ -96,8 +107,8 @@ class SigningDevice:
     @property
     def public_key(self) -> PublicKey:
         if self._public is None:
-            answer = self._call_pkcs11_helper(None)
-            self._public = PublicKey(suite=answer["suite"], value=bytes.fromhex(answer["public"]))
+            response = self._call_pkcs11_helper(None)
+            self._public = PublicKey(suite=response["suite"], value=bytes.fromhex(response["public"]))
         return self._public
 
     @property
@@ -132,13 +143,13 @@ class SigningDevice:
         self._is_checked = self._is_checked or bool(self.sign(b"comity key check v1"))
 
     def _request_signature(self, message: bytes) -> bytes:
-        if not self._words:
+        if not self._command_args:
             return bytes.fromhex(self._call_pkcs11_helper(message)["signature"])
         # Some programs need the size of their input in advance, which a pipe does not tell.
         with tempfile.TemporaryFile() as file:
             file.write(message)
             file.seek(0)
-            return self._run_subprocess(self._words, file)
+            return self._run_subprocess(self._command_args, file)
 
     def _call_pkcs11_helper(self, message: bytes | None) -> dict[str, Any]:
         module = self.folder / os.fsdecode(self._query["module-path"])
@@ -148,32 +159,32 @@ class SigningDevice:
                 " `module-path`."
             )
         self._pin = self._pin or self._read_configured_pin()
-        asked = {
+        request = {
             "module": str(module),
             "path": {name: value.hex() for name, value in self._path.items()},
             "pin": self._pin,
             "message": None if message is None else message.hex(),
         }
-        words = [sys.executable, "-P", str(Path(__file__).with_name("pkcs11_process.py"))]
-        lines = self._run_subprocess(words, json.dumps(asked).encode()).splitlines()
-        answers = (line for line in reversed(lines) if line.startswith(b'{"'))
-        answer: dict[str, Any] = json.loads(
-            next(answers, b'{"gone": "the PKCS#11 module returned no response"}')
+        args = [sys.executable, "-P", str(Path(__file__).with_name("pkcs11_process.py"))]
+        lines = self._run_subprocess(args, json.dumps(request).encode()).splitlines()
+        responses = (line for line in reversed(lines) if line.startswith(b'{"'))
+        response: dict[str, Any] = json.loads(
+            next(responses, b'{"gone": "the PKCS#11 module returned no response"}')
         )
-        if "needs_pin" in answer:
+        if "needs_pin" in response:
             if not sys.stdin.isatty() or not (
-                typed := getpass.getpass(f"PIN for {escape_invisible(self.name)}: ")
+                entered_pin := getpass.getpass(f"PIN for {escape_invisible(self.name)}: ")
             ):
                 raise ConfigError(
                     f"{self.name}: the token requires a PIN. Enter it in a terminal, set {PIN_VARIABLE}, or"
                     " add &pin-source=FILE to the key address."
                 )
-            self._pin = typed
+            self._pin = entered_pin
             return self._call_pkcs11_helper(message)
         for name, error in (("wrong", ConfigError), ("gone", DeviceError)):
-            if name in answer:
-                raise error(f"{self.name}: {answer[name]}")
-        return answer
+            if name in response:
+                raise error(f"{self.name}: {response[name]}")
+        return response
 
     def _read_configured_pin(self) -> str | None:
         if "pin-source" not in self._query:
@@ -181,12 +192,12 @@ class SigningDevice:
         file = self.folder / re.sub(r"^file:(//)?", "", os.fsdecode(self._query["pin-source"]))
         return read_private_file(file, PIN_BYTES_MAX, "PIN").rstrip(b"\r\n").decode(errors="replace") or None
 
-    def _run_subprocess(self, words: list[str], source: IO[bytes] | bytes) -> bytes:
+    def _run_subprocess(self, args: list[str], source: IO[bytes] | bytes) -> bytes:
         """Run a program without a shell, and return its output. Bytes reach it through a pipe, never a file."""
         with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as errors:
             try:
                 process = subprocess.Popen(  # noqa: S603  the operator's own command
-                    words,
+                    args,
                     bufsize=0,
                     stdin=subprocess.PIPE if isinstance(source, bytes) else source,
                     stdout=out,
@@ -207,17 +218,21 @@ class SigningDevice:
                     if process.returncode is None:
                         os.killpg(process.pid, signal.SIGKILL)
             if process.returncode != 0:
-                printed = os.pread(errors.fileno(), OUTPUT_BYTES_MAX, 0).decode(errors="replace")
-                last = " ".join(printed.split())[-400:] or "no error output"
+                error_output = os.pread(errors.fileno(), OUTPUT_BYTES_MAX, 0).decode(errors="replace")
+                last = " ".join(error_output.split())[-400:] or "no error output"
                 raise DeviceError(f"{self.name}: the program exited with status {process.returncode}: {last}")
             return os.pread(out.fileno(), OUTPUT_BYTES_MAX, 0)
 
     def _wait_for_process(self, process: subprocess.Popen[bytes], files: tuple[IO[bytes], ...]) -> None:
-        limit, begun, is_shown = os.environ.get(TIMEOUT_VARIABLE) or str(TIMEOUT_S), time.monotonic(), False
+        limit, started_at, is_shown = (
+            os.environ.get(TIMEOUT_VARIABLE) or str(TIMEOUT_S),
+            time.monotonic(),
+            False,
+        )
         if not re.fullmatch(r"[1-9][0-9]{0,5}", limit):
             raise ConfigError(f"{TIMEOUT_VARIABLE} must be a whole number of seconds from 1 to 999999.")
-        while (waited := time.monotonic() - begun) < int(limit):
-            if waited >= SLOW_S and not is_shown:
+        while (waited := time.monotonic() - started_at) < int(limit):
+            if waited >= WAIT_NOTICE_AFTER_S and not is_shown:
                 sys.stderr.write(f"comity: waiting up to {limit} s for {escape_invisible(self.name)}\n")
                 is_shown = True
             with suppress(subprocess.TimeoutExpired):
@@ -234,19 +249,21 @@ KeyReference: TypeAlias = Path | str | SigningDevice
 """A key as a caller names it: a text is a file or an address."""
 
 
-def resolve_key_reference(named: KeyReference) -> Path | SigningDevice:
+def resolve_key_reference(reference: KeyReference) -> Path | SigningDevice:
     """The file or the device that is meant. A mistyped address never becomes the name of a new key file."""
-    if not isinstance(named, str):
-        return named
-    is_address = _LIKE_ADDRESS.match(named) and not os.path.exists(named)  # noqa: PTH110  it raises no error
-    return SigningDevice(named) if is_address else Path(named)
+    if not isinstance(reference, str):
+        return reference
+    is_address = _ADDRESS_LIKE_PATTERN.match(reference) and not os.path.exists(reference)  # noqa: PTH110  it raises no error
+    return SigningDevice(reference) if is_address else Path(reference)
 
 
 @contextmanager
 def _treat_termination_as_interrupt() -> Generator[None]:
     """Let a command clean up if it is terminated, or loses its terminal, while it waits for a device."""
-    ending = (signal.SIGTERM, signal.SIGHUP) if threading.current_thread() is threading.main_thread() else ()
-    numbers = [number for number in ending if signal.getsignal(number) == signal.SIG_DFL]
+    termination_signals = (
+        (signal.SIGTERM, signal.SIGHUP) if threading.current_thread() is threading.main_thread() else ()
+    )
+    numbers = [number for number in termination_signals if signal.getsignal(number) == signal.SIG_DFL]
     try:
         for number in numbers:
             signal.signal(number, signal.default_int_handler)
@@ -256,7 +273,7 @@ def _treat_termination_as_interrupt() -> Generator[None]:
             signal.signal(number, signal.SIG_DFL)
 
 
-def _parse_pkcs11_attributes(text: str, separator: str, known: tuple[str, ...]) -> dict[str, bytes]:
+def _parse_pkcs11_attributes(text: str, separator: str, supported: tuple[str, ...]) -> dict[str, bytes]:
     attributes: dict[str, bytes] = {}
     for name, equals, value in (pair.partition("=") for pair in text.split(separator) if pair):
         if "pin-value" in f"{name}={value}":
@@ -264,10 +281,11 @@ def _parse_pkcs11_attributes(text: str, separator: str, known: tuple[str, ...]) 
                 "A key address can't include `pin-value`, because addresses are stored and displayed. Set"
                 f" {PIN_VARIABLE}, use pin-source=FILE, or enter the PIN when prompted."
             )
-        if name not in known or name in attributes or not equals:
+        if name not in supported or name in attributes or not equals:
             raise ConfigError(
-                f"Invalid pkcs11: address. The supported attributes are {', '.join(_PATH)} before the `?`,"
-                f" and {', '.join(_QUERY)} after it. Each may appear once, as NAME=VALUE."
+                "Invalid pkcs11: address."
+                f" The supported attributes are {', '.join(_PKCS11_PATH_ATTRIBUTES)} before the `?`,"
+                f" and {', '.join(_PKCS11_QUERY_ATTRIBUTES)} after it. Each may appear once, as NAME=VALUE."
             )
         attributes[name] = unquote_to_bytes(os.fsencode(value))
     return attributes

@@ -12,14 +12,14 @@ import os
 from collections.abc import Collection
 from typing import Literal
 
-from comity.node.client.permit_values import LISTED_BYTES, LISTED_MAX, FilterListValues
+from comity.node.client.permit_values import LIST_ENTRIES_MAX, LIST_HASH_BYTES, FilterListValues
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.subject_index_schemas import IndexPartRequest
 from comity.node.data_subjects.subject_index import (
     HASH_BYTES,
-    HEADING_BYTES_MAX,
+    HEADER_BYTES_MAX,
     INDEX_BYTES_MAX,
-    SPELLING,
+    NORMALIZED_ENTRY_SUFFIX,
     IndexHeader,
     has_subject,
     hash_subject,
@@ -37,16 +37,16 @@ def compute_index_salt(start: str, partition: str) -> str:
     return sha256(parse_hex_id(start, "start") + partition.encode()).hex()
 
 
-def write_index_chunk(home: NodeDirectory, form: IndexPartRequest) -> bool:
+def write_index_chunk(home: NodeDirectory, request: IndexPartRequest) -> bool:
     """Write a part of an index. Returns whether the whole index is on disk. A part may be sent again.
 
     Raises:
         Refused: `form_invalid`: the part does not follow the one before, or the index has another digest.
         ConfigError: the disk refuses.
     """
-    digest = parse_hex_id(form.digest, "digest")
-    path, end = home.get_subject_index_path(digest), form.offset + len(form.data)
-    if not 0 <= form.offset < end <= form.size <= INDEX_BYTES_MAX:
+    digest = parse_hex_id(request.digest, "digest")
+    path, end = home.get_subject_index_path(digest), request.offset + len(request.data)
+    if not 0 <= request.offset < end <= request.size <= INDEX_BYTES_MAX:
         raise RequestRefusedError(
             "form_invalid",
             "Invalid upload of an index of person IDs. The part must lie within the index, and the index"
@@ -55,26 +55,28 @@ def write_index_chunk(home: NodeDirectory, form: IndexPartRequest) -> bool:
         )
     if path.exists():
         return True
-    draft = path.with_suffix(".part")
+    partial_path = path.with_suffix(".part")
     with translate_os_errors(path, "written"):
         path.parent.mkdir(mode=0o700, exist_ok=True)
-        with os.fdopen(os.open(draft, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, OWNER_ONLY), "r+b") as file:
-            if form.offset > file.seek(0, os.SEEK_END):
+        with os.fdopen(
+            os.open(partial_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, OWNER_ONLY), "r+b"
+        ) as file:
+            if request.offset > file.seek(0, os.SEEK_END):
                 raise RequestRefusedError(
                     "form_invalid", "offset: the previous part has not been uploaded", 422
                 )
-            file.seek(form.offset)
-            file.write(form.data)
-            if end < form.size:
+            file.seek(request.offset)
+            file.write(request.data)
+            if end < request.size:
                 return False
             file.seek(0)
             if hashlib.file_digest(file, "sha256").digest() != digest:
-                draft.unlink()
+                partial_path.unlink()
                 raise RequestRefusedError(
                     "form_invalid", "digest: the uploaded parts don't match this digest", 422
                 )
             os.fsync(file.fileno())
-        draft.replace(path)
+        partial_path.replace(path)
         sync_folder(path.parent)
     return True
 
@@ -85,8 +87,8 @@ def require_index_uploaded(home: NodeDirectory, digest: str, salts: Collection[s
     Raises:
         Refused: `form_invalid`: it has not, or the index is that of another version.
     """
-    heading = read_index_header(home, parse_hex_id(digest, "subjects"))
-    if heading is None or heading.salt not in salts:
+    header = read_index_header(home, parse_hex_id(digest, "subjects"))
+    if header is None or header.salt not in salts:
         raise RequestRefusedError(
             "form_invalid",
             "subjects: the node has no index with this digest for this version. Upload the index of person"
@@ -104,13 +106,13 @@ def search_subject_index(
             home.get_subject_index_path(digest).open("rb") as file,
             mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as index,
         ):
-            heading = parse_index_header(index[:HEADING_BYTES_MAX])
-            if heading is None or hashlib.sha256(index).digest() != digest:
+            header = parse_index_header(index[:HEADER_BYTES_MAX])
+            if header is None or hashlib.sha256(index).digest() != digest:
                 return "changed"
-            key = derive_data_key(home, heading.salt)
-            if hash_subject(key, "").hex() != heading.check:
+            key = derive_data_key(home, header.salt)
+            if hash_subject(key, "").hex() != header.check:
                 return "key_missing"
-            return heading.column, has_subject(index, key, subject)
+            return header.column, has_subject(index, key, subject)
     except ConfigError:
         return "key_missing"
     except OSError:
@@ -128,34 +130,38 @@ def read_index_column(home: NodeDirectory, digest: bytes) -> str:
 def read_index_header(home: NodeDirectory, digest: bytes) -> IndexHeader | None:
     """The heading of an index; None if the index cannot be read."""
     with contextlib.suppress(OSError), home.get_subject_index_path(digest).open("rb") as file:
-        return parse_index_header(file.read(HEADING_BYTES_MAX))
+        return parse_index_header(file.read(HEADER_BYTES_MAX))
     return None
 
 
-def load_filter_list_values(home: NodeDirectory, digest: bytes, *, in_any_spelling: bool) -> FilterListValues:
+def load_filter_list_values(
+    home: NodeDirectory, digest: bytes, *, match_any_spelling: bool
+) -> FilterListValues:
     """The subjects of an index, for work that leaves out rows by them.
 
     Raises:
         ConfigError: the index is missing, was changed, is too long, was made under another secret, or lacks spellings.
     """
-    data, _ = read_file(home.get_subject_index_path(digest), HEADING_BYTES_MAX + 2 * LISTED_MAX * HASH_BYTES)
-    heading = parse_index_header(data[:HEADING_BYTES_MAX])
-    key = derive_data_key(home, heading.salt) if heading is not None else b""
-    if heading is None or sha256(data) != digest or hash_subject(key, "").hex() != heading.check:
+    data, _ = read_file(
+        home.get_subject_index_path(digest), HEADER_BYTES_MAX + 2 * LIST_ENTRIES_MAX * HASH_BYTES
+    )
+    header = parse_index_header(data[:HEADER_BYTES_MAX])
+    key = derive_data_key(home, header.salt) if header is not None else b""
+    if header is None or sha256(data) != digest or hash_subject(key, "").hex() != header.check:
         raise ConfigError(
             "its index was modified or was built with a different secret, so the person IDs in the list"
             " cannot be looked up"
         )
-    places = range(data.index(b"\n") + 1, len(data), HASH_BYTES)
+    offsets = range(data.index(b"\n") + 1, len(data), HASH_BYTES)
     hashes, spellings = bytearray(), bytearray()
-    for at in places:
-        is_spelling = data.startswith(SPELLING, at + LISTED_BYTES)
-        (spellings if is_spelling else hashes).extend(data[at : at + LISTED_BYTES])
-    if len(hashes) > LISTED_MAX * LISTED_BYTES:
-        raise ConfigError(f"it has more than {LISTED_MAX} entries")
-    if in_any_spelling and hashes and not heading.spellings:
+    for at in offsets:
+        is_spelling = data.startswith(NORMALIZED_ENTRY_SUFFIX, at + LIST_HASH_BYTES)
+        (spellings if is_spelling else hashes).extend(data[at : at + LIST_HASH_BYTES])
+    if len(hashes) > LIST_ENTRIES_MAX * LIST_HASH_BYTES:
+        raise ConfigError(f"it has more than {LIST_ENTRIES_MAX} entries")
+    if match_any_spelling and hashes and not header.spellings:
         raise ConfigError(
             "it was created by an earlier version of Comity, so it would miss IDs that are formatted"
             " differently"
         )
-    return FilterListValues(key, bytes(hashes), heading.pseudonyms, bytes(spellings))
+    return FilterListValues(key, bytes(hashes), header.pseudonyms, bytes(spellings))

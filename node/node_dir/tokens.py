@@ -25,10 +25,10 @@ def create_missing_tokens(home: NodeDirectory) -> None:
         ConfigError: a file cannot be written, or a node runs in this home: it would not know a new token.
     """
     missing = [path for path in map(home.get_token_path, ROLES) if not path.exists()]
-    if missing and (how := format_stop_instructions(home.socket)):
+    if missing and (stop_hint := format_stop_instructions(home.socket)):
         raise ConfigError(
             f"The token file {missing[0]} is missing, and a node is running in this node directory. Restart"
-            f" the node to recreate the file. To stop the node: {how}"
+            f" the node to recreate the file. To stop the node: {stop_hint}"
         )
     for path in missing:
         write_file(path, f"{secrets.token_urlsafe(TOKEN_BYTES)}\n".encode(), replace=False)

@@ -38,10 +38,10 @@ AUTHORITY_DAYS: Final = 3_650
 SERVER_DAYS: Final = 90
 RENEW_DAYS: Final = 30
 """Days before its end at which the node renews the server certificate."""
-EARLIER: Final = timedelta(days=1)
+BACKDATE_MARGIN: Final = timedelta(days=1)
 """A certificate begins a day before it is made, because a worker's clock may be slow."""
 FILE_BYTES_MAX: Final = 1_048_576
-LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
+LOOPBACK_NAMES: Final = ("127.0.0.1", "::1", "localhost")
 """Names that every server certificate of the node has, for workers of other users on its machine."""
 
 
@@ -56,8 +56,10 @@ class _CertificateAuthority:
 def list_server_hostnames(config: Config) -> tuple[str, ...]:
     """The names and addresses under which workers reach the node, the usual one first."""
     host = split_host_port(config.workers_listen)[0]
-    named = config.workers_names or ((host,) if not ipaddress.ip_address(host).is_unspecified else ())
-    return tuple(dict.fromkeys((*named, *LOOPBACK)))
+    configured_names = config.workers_names or (
+        (host,) if not ipaddress.ip_address(host).is_unspecified else ()
+    )
+    return tuple(dict.fromkeys((*configured_names, *LOOPBACK_NAMES)))
 
 
 def encode_worker_ca_certificate(home: NodeDirectory, config: Config, now: int) -> str:
@@ -94,8 +96,8 @@ def load_server_certificate(home: NodeDirectory, config: Config) -> x509.Certifi
     Raises:
         ConfigError: there is none, or it cannot be read.
     """
-    own = config.workers_certificate_file
-    return _load_certificates(home.path / own if own else home.worker_server)[0]
+    custom_file = config.workers_certificate_file
+    return _load_certificates(home.path / custom_file if custom_file else home.worker_server)[0]
 
 
 def get_certificate_hosts(certificate: x509.Certificate) -> frozenset[str]:
@@ -144,15 +146,17 @@ def _load_or_create_ca(home: NodeDirectory, now: int) -> _CertificateAuthority:
         key = load_pem_private_key(data, password=None)
         certificate = x509.load_pem_x509_certificate(data)
     except (ValueError, TypeError) as exc:
-        raise ConfigError(f"{path} is corrupted. {_ANEW}") from exc
+        raise ConfigError(f"{path} is corrupted. {_RECREATE_CA_HINT}") from exc
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise ConfigError(f"{path} contains an unsupported type of key. {_ANEW}")
+        raise ConfigError(f"{path} contains an unsupported type of key. {_RECREATE_CA_HINT}")
     if certificate.not_valid_after_utc.timestamp() <= now:
-        raise ConfigError(f"The CA certificate in {path} has expired. {_ANEW}")
+        raise ConfigError(f"The CA certificate in {path} has expired. {_RECREATE_CA_HINT}")
     return _CertificateAuthority(certificate, key)
 
 
-_ANEW: Final = "Delete the file, restart the node, and issue new worker tokens with `comity worker issue`."
+_RECREATE_CA_HINT: Final = (
+    "Delete the file, restart the node, and issue new worker tokens with `comity worker issue`."
+)
 
 
 def _create_ca(path: Path, now: int) -> None:
@@ -200,8 +204,8 @@ def _is_certificate_current(
         certificate.verify_directly_issued_by(issuer.certificate)
     except (ConfigError, ValueError, TypeError, InvalidSignature):
         return False
-    ends = certificate.not_valid_after_utc - timedelta(days=RENEW_DAYS)
-    return get_certificate_hosts(certificate) == frozenset(names) and ends.timestamp() > now
+    renew_at = certificate.not_valid_after_utc - timedelta(days=RENEW_DAYS)
+    return get_certificate_hosts(certificate) == frozenset(names) and renew_at.timestamp() > now
 
 
 def _create_certificate_builder(
@@ -214,7 +218,7 @@ def _create_certificate_builder(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(at - EARLIER)
+        .not_valid_before(at - BACKDATE_MARGIN)
         .not_valid_after(at + timedelta(days=days))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )

@@ -25,8 +25,8 @@ FILE_BYTES_MAX: Final = 65_536
 """A token with `PATTERNS_MAX` patterns."""
 PATTERNS_MAX: Final = 64
 """More patterns than a team has groups of assets. Each call compares them."""
-NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}")
-NAME_WANTED: Final = "1 to 63 lowercase letters, digits, hyphens, or underscores, such as etl-1"
+WORKER_NAME_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}")
+WORKER_NAME_FORMAT: Final = "1 to 63 lowercase letters, digits, hyphens, or underscores, such as etl-1"
 
 
 class WorkerToken(msgspec.Struct, frozen=True):
@@ -113,17 +113,17 @@ def list_tokens(home: NodeDirectory) -> list[WorkerToken]:
     return [_read_token_file(home, path.stem) for path in sorted(home.workers.glob("*.json"))]
 
 
-def authenticate_worker_token(home: NodeDirectory, given: bytes) -> WorkerToken | None:
+def authenticate_worker_token(home: NodeDirectory, presented_token: bytes) -> WorkerToken | None:
     """The entry of a token that a caller has sent; None if it is unknown or revoked.
 
     Raises:
         ConfigError: its file cannot be read, or is not such a token.
     """
-    name = given.partition(b".")[0].decode("ascii", errors="replace")
-    if NAME.fullmatch(name) is None or not home.get_worker_token_path(name).exists():
+    name = presented_token.partition(b".")[0].decode("ascii", errors="replace")
+    if WORKER_NAME_PATTERN.fullmatch(name) is None or not home.get_worker_token_path(name).exists():
         return None
     token = _read_token_file(home, name)
-    return token if hmac.compare_digest(_hash_token(given), token.sha256) else None
+    return token if hmac.compare_digest(_hash_token(presented_token), token.sha256) else None
 
 
 def _hash_token(token: bytes) -> str:
@@ -132,8 +132,8 @@ def _hash_token(token: bytes) -> str:
 
 
 def _validate_worker_name(name: str) -> None:
-    if NAME.fullmatch(name) is None:
-        raise ConfigError(f"Invalid worker name {name!r:.80}. Use {NAME_WANTED}.")
+    if WORKER_NAME_PATTERN.fullmatch(name) is None:
+        raise ConfigError(f"Invalid worker name {name!r:.80}. Use {WORKER_NAME_FORMAT}.")
 
 
 def _read_token_file(home: NodeDirectory, name: str) -> WorkerToken:

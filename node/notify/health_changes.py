@@ -6,11 +6,11 @@ import math
 from typing import Final
 
 from comity.node.client.expiry_schemas import HealthProblem
-from comity.node.coalition.expiry_messages import ENDING_CHECKS
+from comity.node.coalition.expiry_messages import EXPIRY_CHECKS
 
-LASTING_S: Final = 120.0
+PERSISTENT_AFTER_S: Final = 120.0
 """A problem of connections or votes is reported after so many seconds. A restart causes some for a moment."""
-LOOK_EVERY_S: Final = 5.0
+POLL_INTERVAL_S: Final = 5.0
 """The least time between two looks. The webhook wakes for each step."""
 
 
@@ -19,22 +19,22 @@ class HealthChangeDetector:
 
     def __init__(self) -> None:
         self._since: dict[tuple[str, str], float] = {}
-        self._told: list[HealthProblem] = []
-        self._looked_at = -math.inf
+        self._reported: list[HealthProblem] = []
+        self._polled_at = -math.inf
 
-    def is_poll_due(self, moment: float) -> bool:
-        return moment >= self._looked_at + LOOK_EVERY_S
+    def is_poll_due(self, now: float) -> bool:
+        return now >= self._polled_at + POLL_INTERVAL_S
 
-    def detect_change(self, problems: list[HealthProblem], moment: float) -> list[HealthProblem] | None:
+    def detect_change(self, problems: list[HealthProblem], now: float) -> list[HealthProblem] | None:
         """All lasting problems if they differ from those that were reported last; otherwise None."""
         keys = [(problem["check"], problem["about"]) for problem in problems]
-        self._since, self._looked_at = {key: self._since.get(key, moment) for key in keys}, moment
-        lasting = [
+        self._since, self._polled_at = {key: self._since.get(key, now) for key in keys}, now
+        persistent = [
             problem
             for problem, key in zip(problems, keys, strict=True)
-            if problem["check"] in ENDING_CHECKS or moment >= self._since[key] + LASTING_S
+            if problem["check"] in EXPIRY_CHECKS or now >= self._since[key] + PERSISTENT_AFTER_S
         ]
-        if lasting == self._told:
+        if persistent == self._reported:
             return None
-        self._told = lasting
-        return lasting
+        self._reported = persistent
+        return persistent

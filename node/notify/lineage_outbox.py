@@ -21,13 +21,13 @@ from comity.node.client.step_schemas import (
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents
-from comity.node.intents.drafting.drafts import RUN_CHARS
+from comity.node.intents.drafting.drafts import RUN_ID_CHARS_MAX
 from comity.node.store.state_rows import DatasetRow, LineageOutboxRow, StepFailureRow
 from comity.protocol.bodies.execution import MaterializationRecord, Permit, Start
 from comity.protocol.serialization.encoding import pack
 from comity.protocol.serialization.verified import filter_by_body_type
 
-RECORDS_TOGETHER: Final = 32
+RECORD_BATCH_SIZE: Final = 32
 """Records after which the position is stored. After a crash, the events of so many records may be sent again."""
 FAILURES_MAX: Final = 10_000
 """Failed steps that wait to be sent. A further one replaces the oldest."""
@@ -83,10 +83,10 @@ def read_next_unsent(
     if failure is not None and failure.records_before <= sent.records:
         return failure, OutboxPosition(sent.records, number + 1)
     stop = min(
-        sent.records + RECORDS_TOGETHER, failure.records_before if failure is not None else last.records
+        sent.records + RECORD_BATCH_SIZE, failure.records_before if failure is not None else last.records
     )
-    ids = core.store.list_own_record_ids(core.coalition, "execution", sent.records, RECORDS_TOGETHER)
-    later = core.store.list_own_record_ids(core.coalition, "execution", stop, RECORDS_TOGETHER)
+    ids = core.store.list_own_record_ids(core.coalition, "execution", sent.records, RECORD_BATCH_SIZE)
+    later = core.store.list_own_record_ids(core.coalition, "execution", stop, RECORD_BATCH_SIZE)
     # Pruning leaves gaps in the log, so the first answer may reach beyond `stop`.
     return [record for record in ids if record not in later], OutboxPosition(stop, number)
 
@@ -100,38 +100,43 @@ def find_dataset_location(
 
 
 def save_dataset_locations(
-    core: CoalitionCore, form: MaterializationRequest, answer: MaterializationResponse
+    core: CoalitionCore, request: MaterializationRequest, response: MaterializationResponse
 ) -> None:
     """Keep the places of the versions that were recorded. The first coalition's store has them for all."""
     first = core.coalitions.first
     with first.store.open_batch():
-        for asked, reply in zip((form, *form.also), (answer, *answer.also), strict=False):
-            place, record = asked.dataset, bytes.fromhex(reply.actuation)
-            version = core.coalitions.find_core_with_record(record, core).holdings.get(
+        for output_request, output_response in zip(
+            (request, *request.also), (response, *response.also), strict=False
+        ):
+            location, record = output_request.dataset, bytes.fromhex(output_response.actuation)
+            version = core.coalitions.find_core_with_record(record, core).record_set.get(
                 record, MaterializationRecord
             )
-            if version is not None and place and len(place.namespace + place.name) <= NAME_CHARS_MAX:
-                slot = (version.header.realm, version.body.asset, version.body.partition)
-                if find_dataset_location(core, *slot) != place:
-                    first.store.save(DatasetRow(*slot, place.namespace, place.name))
+            if version is not None and location and len(location.namespace + location.name) <= NAME_CHARS_MAX:
+                dataset_key = (version.header.realm, version.body.asset, version.body.partition)
+                if find_dataset_location(core, *dataset_key) != location:
+                    first.store.save(DatasetRow(*dataset_key, location.namespace, location.name))
 
 
-def record_step_failure(core: CoalitionCore, form: FailureRequest) -> FailureResponse:
+def record_step_failure(core: CoalitionCore, request: FailureRequest) -> FailureResponse:
     """Keep the newest starts of a run that has failed, in each coalition that has decided on its step."""
-    codes = [code[:CODE_CHARS_MAX] for code in form.codes[:CODES_MAX]]
+    codes = [code[:CODE_CHARS_MAX] for code in request.codes[:CODES_MAX]]
     count = 0
-    for coalition, intent in list_linked_intents(core, parse_hex_id(form.intent, "intent")):
+    for coalition, intent in list_linked_intents(core, parse_hex_id(request.intent, "intent")):
         permits = [
-            held.id for held in coalition.holdings.list_by_subject(intent) if isinstance(held.body, Permit)
+            record.id
+            for record in coalition.record_set.list_by_subject(intent)
+            if isinstance(record.body, Permit)
         ]
-        begun = [
+        run_starts = [
             start
             for permit in permits
-            for start in filter_by_body_type(Start, coalition.holdings.list_permit_records(permit))
-            if (start.member, start.body.run.run) == (coalition.identity.member, form.run[:RUN_CHARS])
+            for start in filter_by_body_type(Start, coalition.record_set.list_permit_records(permit))
+            if (start.member, start.body.run.run)
+            == (coalition.identity.member, request.run[:RUN_ID_CHARS_MAX])
         ]
-        begun.sort(key=lambda start: (start.header.at, start.body.attempt))
-        newest = {(start.body.asset, start.body.partition): start.id for start in begun}
+        run_starts.sort(key=lambda start: (start.header.at, start.body.attempt))
+        newest = {(start.body.asset, start.body.partition): start.id for start in run_starts}
         if newest:
             _add_failure(coalition, list(newest.values()), codes)
         count += len(newest)

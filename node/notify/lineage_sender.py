@@ -25,11 +25,11 @@ from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.errors import StoreError
 from comity.protocol.serialization.identifiers import PRODUCTION
 
-LOOK_EVERY_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 """Time between two looks at an empty outbox."""
-REFUSALS_MAX: Final = 720
+REJECTIONS_MAX: Final = 720
 """Refusals after which an event is dropped, if they may be about the settings and not the event: a day of pauses."""
-_OF_THE_EVENT: Final = frozenset({400, 409, 413, 422})
+_INVALID_EVENT_STATUSES: Final = frozenset({400, 409, 413, 422})
 """Statuses that refuse the event itself. It is dropped at once. A wrong token or URL must not empty the outbox."""
 
 log = structlog.get_logger("comity.node.openlineage")
@@ -53,19 +53,21 @@ class LineageSender:
             # The worker notes a place in the same call as its version, so all places up to `last` are stored.
             last = await call(outbox.get_end_position, core)
             if sent.records >= last.records and sent.failures >= last.failures:
-                await trio.sleep(LOOK_EVERY_S)
+                await trio.sleep(POLL_INTERVAL_S)
                 continue
-            due, after = await trio.to_thread.run_sync(outbox.read_next_unsent, core, sent, last)
+            pending, next_position = await trio.to_thread.run_sync(outbox.read_next_unsent, core, sent, last)
             namespace = f"{core.identity.member}/{core.name}"
-            place, sentences = (
+            find_location, rule_messages = (
                 partial(outbox.find_dataset_location, core),
                 await call(core.get_rule_explanations),
             )
-            maker = RunEventBuilder(core.store, namespace, place, self._get_version_environment, sentences)
-            events = _iter_encoded_events(maker, due)
+            event_builder = RunEventBuilder(
+                core.store, namespace, find_location, self._get_version_environment, rule_messages
+            )
+            events = _iter_encoded_events(event_builder, pending)
             while body := await trio.to_thread.run_sync(next, events, b""):
                 await self._deliver(body)
-            await call(outbox.mark_sent, core, sent := after)
+            await call(outbox.mark_sent, core, sent := next_position)
 
     def _get_version_environment(self, slot: VersionSlot) -> str:
         """Events are made in a thread of their own, and only the worker thread may look into other coalitions."""
@@ -76,24 +78,26 @@ class LineageSender:
 
     async def _deliver(self, body: bytes) -> None:
         """Try until the endpoint accepts an event, or refuses it for good."""
-        pause, refusals, host = PAUSE_S_MIN, 0, self._endpoint.host
+        pause, rejections, host = PAUSE_S_MIN, 0, self._endpoint.host
         while (failure := await self._endpoint.try_post(body)) is not None:
-            refusals += 0 < failure.status <= HTTPStatus.INTERNAL_SERVER_ERROR
-            if failure.status in _OF_THE_EVENT or refusals >= REFUSALS_MAX:
-                log.warning("lineage_event_dropped", host=host, detail=failure.why)
+            rejections += 0 < failure.status <= HTTPStatus.INTERNAL_SERVER_ERROR
+            if failure.status in _INVALID_EVENT_STATUSES or rejections >= REJECTIONS_MAX:
+                log.warning("lineage_event_dropped", host=host, detail=failure.reason)
                 return
-            log.warning("lineage_event_waits", host=host, detail=failure.why)
+            log.warning("lineage_event_waits", host=host, detail=failure.reason)
             await trio.sleep(max(pause, failure.pause_s))
             pause = min(2 * pause, PAUSE_S_MAX)
 
 
-def _iter_encoded_events(maker: RunEventBuilder, due: list[bytes] | StepFailureRow) -> Iterator[bytes]:
+def _iter_encoded_events(
+    event_builder: RunEventBuilder, pending: list[bytes] | StepFailureRow
+) -> Iterator[bytes]:
     sources: dict[bytes, Iterator[Json]]
-    if isinstance(due, StepFailureRow):
-        starts, codes = msgspec.msgpack.decode(due.starts), msgspec.msgpack.decode(due.codes)
-        sources = {start: maker.iter_failure_events(start, due.at, codes) for start in starts}
+    if isinstance(pending, StepFailureRow):
+        starts, codes = msgspec.msgpack.decode(pending.starts), msgspec.msgpack.decode(pending.codes)
+        sources = {start: event_builder.iter_failure_events(start, pending.at, codes) for start in starts}
     else:
-        sources = {record: maker.iter_record_events(record) for record in due}
+        sources = {record: event_builder.iter_record_events(record) for record in pending}
     for record, events in sources.items():
         try:
             yield from map(msgspec.json.encode, events)

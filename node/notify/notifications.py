@@ -36,18 +36,18 @@ Event: TypeAlias = Literal[
 ]
 Json: TypeAlias = Any
 
-VERSION: Final = 1
+FORMAT_VERSION: Final = 1
 """Version of the notifications' format. New fields keep the number; a changed meaning gets another number."""
 REFUSED_MAX: Final = 200
 """Newest refusals of own intents that a look compares: more than a node has decided in a second."""
 REMEMBERED_MAX: Final = 2_000
 """Intents whose last notification is remembered: more than wait at a time. If there are more, the oldest may be
 reported again."""
-WRONG_MAX: Final = 32
+INVALID_VERSIONS_MAX: Final = 32
 """Versions found wrong that one look reports, because each of them has to be read. The next look reports more."""
-LOOK_AGAIN_S: Final = 30.0
+POLL_INTERVAL_S_MAX: Final = 30.0
 """The longest time between two looks. The watch does not see every change, for example that time has passed."""
-_UNASKED: Final = "\n"
+_STEP_KEY_SEPARATOR: Final = "\n"
 """Separates the run and the step in the name of a step without an intent. No intent's id contains it."""
 _SETTLED: Final = frozenset({"permitted", "refused", "expired", "withdrawn"})
 
@@ -69,15 +69,15 @@ class NotificationSnapshot:
 
     waiting: Mapping[str, Json] = field(default_factory=dict[str, Json])
     refused: Mapping[str, Json] = field(default_factory=dict[str, Json])
-    asking: frozenset[str] = frozenset()
+    voting: frozenset[str] = frozenset()
     settled: Mapping[str, Json] = field(default_factory=dict[str, Json])
     approved: frozenset[str] = frozenset()
-    wrong: frozenset[str] = frozenset()
-    wrong_told: Mapping[str, Json] = field(default_factory=dict[str, Json])
+    invalid: frozenset[str] = frozenset()
+    newly_invalid: Mapping[str, Json] = field(default_factory=dict[str, Json])
 
 
 def capture_snapshot(
-    core: CoalitionCore, known: Collection[str], wrong: AbstractSet[str] | None = None
+    core: CoalitionCore, known: Collection[str], known_invalid: AbstractSet[str] | None = None
 ) -> NotificationSnapshot:
     """Return everything that can be reported now. A function of the core.
 
@@ -89,15 +89,15 @@ def capture_snapshot(
     waiting = {_get_row_key(row): row for row in rows if row["standing"] != "asking"}
     refused: dict[str, Json] = {}
     for row in core.store.list_intents(status={"refused"}, limit=REFUSED_MAX):
-        record = core.holdings.get(row.intent, Intent)
+        record = core.record_set.get(row.intent, Intent)
         if record is not None:
             refused[row.intent.hex()] = build_intent_summary(core, record)
     settled: dict[str, Json] = {}
     approved: set[str] = set()
     for name in known:
-        if _UNASKED in name:
+        if _STEP_KEY_SEPARATOR in name:
             continue
-        record = core.holdings.get(bytes.fromhex(name), Intent)
+        record = core.record_set.get(bytes.fromhex(name), Intent)
         if record is None:
             continue
         if get_intent_status(core, record) in _SETTLED:
@@ -108,30 +108,32 @@ def capture_snapshot(
             and waiting_list.get_approved_classes(core, record)
         ):
             approved.add(name)
-    wrong_now = {
+    currently_invalid = {
         f"{entry.actuation.hex()} {entry.state}": entry.actuation
         for entry in list_own_invalidated_versions(core)
     }
-    fresh = [key for key in wrong_now if wrong is not None and key not in wrong][:WRONG_MAX]
+    unreported = [key for key in currently_invalid if known_invalid is not None and key not in known_invalid][
+        :INVALID_VERSIONS_MAX
+    ]
     return NotificationSnapshot(
         waiting,
         refused,
         frozenset(row["intent"] for row in rows if row["standing"] == "asking"),
         settled,
         frozenset(approved),
-        frozenset(wrong_now),
-        {key: _build_invalid_version_row(core, wrong_now[key]) for key in fresh},
+        frozenset(currently_invalid),
+        {key: _build_invalid_version_row(core, currently_invalid[key]) for key in unreported},
     )
 
 
 def _build_invalid_version_row(core: CoalitionCore, version: bytes) -> Json:
     """The row of the intent that a wrong version was made for, with the version; None if there is nothing to report."""
-    record = core.holdings.get(version, MaterializationRecord)
-    shown = describe_invalidated_version(core, record) if record is not None else None
-    intent = core.holdings.get(record.body.intent, Intent) if record is not None else None
-    if shown is None or intent is None:
+    record = core.record_set.get(version, MaterializationRecord)
+    version_view = describe_invalidated_version(core, record) if record is not None else None
+    intent = core.record_set.get(record.body.intent, Intent) if record is not None else None
+    if version_view is None or intent is None:
         return None
-    return build_intent_summary(core, intent) | {"causes": shown["causes"], "version": shown}
+    return build_intent_summary(core, intent) | {"causes": version_view["causes"], "version": version_view}
 
 
 def _get_row_causes(core: CoalitionCore, row: Json) -> Json:
@@ -145,7 +147,7 @@ def _get_row_causes(core: CoalitionCore, row: Json) -> Json:
 
 def _get_row_key(row: Json) -> str:
     """The key under which a row is remembered: its intent, or the run and step if a held step has no intent."""
-    return str(row["intent"]) or f"{row['run']}{_UNASKED}{row['step']}{row.get('version', '')}"
+    return str(row["intent"]) or f"{row['run']}{_STEP_KEY_SEPARATOR}{row['step']}{row.get('version', '')}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,17 +161,17 @@ class _LastNotification:
     """The last notification about something that waits: its event, what was missing, and who had declined."""
 
     event: Event
-    lacks: str
+    needs: str
     declined: frozenset[str]
 
 
 def _summarize_waiting_row(row: Json) -> _LastNotification:
-    lacks = ",".join(sorted(f"{need['code']} {need['message']}" for need in row["needs"]))
+    needs = ",".join(sorted(f"{need['code']} {need['message']}" for need in row["needs"]))
     declined = (cause["message"] for cause in row.get("causes", ()) if cause["code"] == "approval_declined")
-    return _LastNotification("held" if row["standing"] == "held" else "waits", lacks, frozenset(declined))
+    return _LastNotification("held" if row["standing"] == "held" else "waits", needs, frozenset(declined))
 
 
-_BEFORE: Final = _LastNotification("waits", _UNASKED, frozenset())
+_UNKNOWN_NOTIFICATION: Final = _LastNotification("waits", _STEP_KEY_SEPARATOR, frozenset())
 """Stands for a notification that an earlier process may have sent. It equals no notification of this process."""
 
 
@@ -182,63 +184,73 @@ class IntentChangeDetector:
     """
 
     def __init__(self, waited: Iterable[str] = (), begun: NotificationSnapshot | None = None) -> None:
-        self._told: dict[str, _LastNotification] = dict.fromkeys(waited, _BEFORE)
+        self._reported: dict[str, _LastNotification] = dict.fromkeys(waited, _UNKNOWN_NOTIFICATION)
         self._refused: set[str] | None = set(begun.refused) if begun is not None else None
-        self.wrong: frozenset[str] | None = begun.wrong if begun is not None else None
+        self.known_invalid: frozenset[str] | None = begun.invalid if begun is not None else None
         """The versions that are known to be wrong; None before the first look."""
 
     @property
     def reported_intents(self) -> tuple[str, ...]:
         """The intents that were reported as waiting."""
-        return tuple(self._told)
+        return tuple(self._reported)
 
-    def detect_changes(self, now: NotificationSnapshot) -> list[IntentNotification]:
+    def detect_changes(self, snapshot: NotificationSnapshot) -> list[IntentNotification]:
         """Return what is to be reported, and remember that it was reported."""
-        news: list[IntentNotification] = []
-        for intent, row in now.waiting.items():
+        notifications: list[IntentNotification] = []
+        for intent, row in snapshot.waiting.items():
             latest = _summarize_waiting_row(row)
-            before = self._told.get(intent)
-            if before == latest:
+            previous = self._reported.get(intent)
+            if previous == latest:
                 continue
-            self._told.pop(intent, None)
-            self._told[intent] = latest
-            if before is None or (before.event, before.lacks) != (latest.event, latest.lacks):
-                news.append(IntentNotification(latest.event, row))
-            elif latest.declined - before.declined:
-                news.append(IntentNotification("declined", row))
-        for intent in [name for name in self._told if name not in now.waiting and name not in now.asking]:
-            if intent in now.approved:
+            self._reported.pop(intent, None)
+            self._reported[intent] = latest
+            if previous is None or (previous.event, previous.needs) != (latest.event, latest.needs):
+                notifications.append(IntentNotification(latest.event, row))
+            elif latest.declined - previous.declined:
+                notifications.append(IntentNotification("declined", row))
+        for intent in [
+            name for name in self._reported if name not in snapshot.waiting and name not in snapshot.voting
+        ]:
+            if intent in snapshot.approved:
                 # If the intent waits again, that is reported again.
-                self._told[intent] = _BEFORE
+                self._reported[intent] = _UNKNOWN_NOTIFICATION
                 continue
-            del self._told[intent]
-            if intent in now.settled:
-                news.append(IntentNotification("decided", now.settled[intent]))
-        waited = {piece.row["intent"] for piece in news}
+            del self._reported[intent]
+            if intent in snapshot.settled:
+                notifications.append(IntentNotification("decided", snapshot.settled[intent]))
+        notified_intents = {notification.row["intent"] for notification in notifications}
         if self._refused is not None:
-            fresh = [i for i in now.refused if i not in self._refused and i not in waited]
-            news += [IntentNotification("refused", now.refused[intent]) for intent in fresh]
-        self._refused = set(now.refused)
-        for row in now.wrong_told.values():
+            unreported = [i for i in snapshot.refused if i not in self._refused and i not in notified_intents]
+            notifications += [
+                IntentNotification("refused", snapshot.refused[intent]) for intent in unreported
+            ]
+        self._refused = set(snapshot.refused)
+        for row in snapshot.newly_invalid.values():
             if row is not None:
-                news.append(
+                notifications.append(
                     IntentNotification("marked" if row["version"]["state"] == "marked" else "taken_back", row)
                 )
-        known = now.wrong if self.wrong is None else self.wrong | set(now.wrong_told)
-        self.wrong = known & now.wrong
-        while len(self._told) > REMEMBERED_MAX:
-            del self._told[next(iter(self._told))]
-        return news
+        known = (
+            snapshot.invalid
+            if self.known_invalid is None
+            else self.known_invalid | set(snapshot.newly_invalid)
+        )
+        self.known_invalid = known & snapshot.invalid
+        while len(self._reported) > REMEMBERED_MAX:
+            del self._reported[next(iter(self._reported))]
+        return notifications
 
 
 def create_change_detector(core: CoalitionCore) -> IntentChangeDetector:
-    """Return an `IntentChanges` that begins with the present situation.
+    """Return an `IntentChangeDetector` that begins with the present situation.
 
     A node that starts calls this before anything that waits can be decided. A later first look would find some intents
     decided already, and nobody would hear of that.
     """
-    begun = capture_snapshot(core, ())
-    return IntentChangeDetector((*(intent.hex() for intent in core.waited), *begun.waiting), begun)
+    baseline = capture_snapshot(core, ())
+    return IntentChangeDetector(
+        (*(intent.hex() for intent in core.waiting_at_startup), *baseline.waiting), baseline
+    )
 
 
 @dataclass
@@ -253,8 +265,8 @@ class Notifier:
     service: CoalitionService
     watch: ChangeWatcher
     config: Config
-    page: Callable[[], str]
-    seen: Callable[[], Mapping[str, PeerConnection]] = dict
+    get_web_ui_url: Callable[[], str]
+    get_peer_connections: Callable[[], Mapping[str, PeerConnection]] = dict
     _changes: IntentChangeDetector = field(default_factory=IntentChangeDetector)
     _health: HealthChangeDetector = field(default_factory=HealthChangeDetector)
 
@@ -277,22 +289,26 @@ class Notifier:
                     await self.service.run_and_log_errors(
                         "this node", partial(self._queue_notifications, webhook)
                     )
-                    await self.watch.wait_for_change(LOOK_AGAIN_S, changed)
+                    await self.watch.wait_for_change(POLL_INTERVAL_S_MAX, changed)
 
     async def _queue_notifications(self, webhook: Webhook) -> None:
         core, changes = self.service.core, self._changes
-        seen = await self.service.call(capture_snapshot, core, changes.reported_intents, changes.wrong)
-        for news in changes.detect_changes(seen):
+        snapshot = await self.service.call(
+            capture_snapshot, core, changes.reported_intents, changes.known_invalid
+        )
+        for notification in changes.detect_changes(snapshot):
             # Decided intents are looked up only now: their reasons cost more than the rest of a look.
-            causes = await self.service.call(_get_row_causes, core, news.row)
-            webhook.enqueue(self._build_message(news, causes, core.clock.now()), news.row["member"])
+            causes = await self.service.call(_get_row_causes, core, notification.row)
+            webhook.enqueue(
+                self._build_message(notification, causes, core.clock.now()), notification.row["member"]
+            )
         if not self._health.is_poll_due(trio.current_time()):
             return
         problems = await self.service.call(
-            list_health_problems, core, self.service.get_connected_members(), self.seen()
+            list_health_problems, core, self.service.get_connected_members(), self.get_peer_connections()
         )
-        if (lasting := self._health.detect_change(problems, trio.current_time())) is not None:
-            webhook.enqueue(self._build_health_message(lasting), self.config.member)
+        if (persistent := self._health.detect_change(problems, trio.current_time())) is not None:
+            webhook.enqueue(self._build_health_message(persistent), self.config.member)
 
     def _build_health_message(self, problems: list[HealthProblem]) -> Json:
         """It has the fields of the other events, too, so that a receiver needs no change."""
@@ -302,22 +318,22 @@ class Notifier:
         )
         row |= {"member": member, "at": 0, "assets": []}
         message = self._build_message(IntentNotification("health", row), [], core.clock.now())
-        return message | {"page": self.page(), "coalition": core.name, "problems": problems}
+        return message | {"page": self.get_web_ui_url(), "coalition": core.name, "problems": problems}
 
-    def _build_message(self, news: IntentNotification, causes: Json, now: int) -> Json:
-        row = news.row
-        page = self.page()
+    def _build_message(self, notification: IntentNotification, causes: Json, now: int) -> Json:
+        row = notification.row
+        web_ui_url = self.get_web_ui_url()
         version = row.get("version")
         if isinstance(version, str):
             # A result that waits has only its id here.
-            shown, version = f"result/{version}", None
+            fragment, version = f"result/{version}", None
         elif version is not None:
-            shown = f"why/{version['actuation']}"
+            fragment = f"why/{version['actuation']}"
         else:
-            shown = f"intent/{row['intent']}" if row["intent"] else f"why/{quote(row['run'], safe='')}"
+            fragment = f"intent/{row['intent']}" if row["intent"] else f"why/{quote(row['run'], safe='')}"
         return {
-            "v": VERSION,
-            "event": news.event,
+            "v": FORMAT_VERSION,
+            "event": notification.event,
             "at": now,
             "member": self.config.member,
             "node": self.config.node,
@@ -333,5 +349,5 @@ class Notifier:
             "causes": causes,
             "needs": row.get("needs", []),
             "version": version,
-            "page": f"{page}#/{shown}" if page else "",
+            "page": f"{web_ui_url}#/{fragment}" if web_ui_url else "",
         }

@@ -43,7 +43,9 @@ PAUSE_S_MAX: Final = 120.0
 RETRY_AFTER_S_MAX: Final = 3_600.0
 """The longest pause that a receiver can ask for. A mistake there must not silence the node for days."""
 SIGNATURE_HEADER: Final = "Comity-Signature"
-_AGAIN: Final = frozenset({HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_EARLY, HTTPStatus.TOO_MANY_REQUESTS})
+_RETRYABLE_STATUSES: Final = frozenset(
+    {HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_EARLY, HTTPStatus.TOO_MANY_REQUESTS}
+)
 """Refusals that are retried, because the answer may soon be another one. Every status from 500 on is retried, too."""
 
 log = structlog.get_logger("comity.node.webhook")
@@ -53,7 +55,7 @@ log = structlog.get_logger("comity.node.webhook")
 class DeliveryFailure:
     """Why a notification was not accepted, whether it is sent again, and the pause that the receiver asks for."""
 
-    why: str
+    reason: str
     is_final: bool = False
     pause_s: float = 0.0
     status: int = 0
@@ -96,17 +98,17 @@ class HttpEndpoint:
             route.connection.request(
                 "POST", route.target, body, {**headers, **self._headers(body), **route.headers}
             )
-            answer = route.connection.getresponse()
+            response = route.connection.getresponse()
         except (OSError, http.client.HTTPException, ValueError) as exc:
             return DeliveryFailure(f"{type(exc).__name__}: {exc}"[:200] + str(route))
         finally:
             route.connection.close()
-        status = answer.status
+        status = response.status
         if HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES:
             return None
-        if status < HTTPStatus.INTERNAL_SERVER_ERROR and status not in _AGAIN:
+        if status < HTTPStatus.INTERNAL_SERVER_ERROR and status not in _RETRYABLE_STATUSES:
             return DeliveryFailure(f"rejected with status {status}{route}", is_final=True, status=status)
-        pause_s = parse_retry_after(answer.getheader("Retry-After", ""))
+        pause_s = parse_retry_after(response.getheader("Retry-After", ""))
         return DeliveryFailure(f"status {status}{route}", pause_s=pause_s, status=status)
 
 
@@ -124,44 +126,44 @@ class Webhook:
         self._secret = secret
         self._count = count
         self._queue: deque[tuple[str, bytes]] = deque()
-        self._filled = trio.Event()
+        self._has_items = trio.Event()
 
     def enqueue(self, value: Any, member: str = "") -> None:
         """Queue a notification about something that `member` asked for. Never waits."""
         if len(self._queue) >= QUEUE_MAX:
-            askers = [asker for asker, _ in self._queue]
-            del self._queue[askers.index(Counter(askers).most_common(1)[0][0])]
+            members = [queued_member for queued_member, _ in self._queue]
+            del self._queue[members.index(Counter(members).most_common(1)[0][0])]
             self._count("dropped")
             log.warning("notification_dropped", waiting=QUEUE_MAX)
         self._queue.append((member, msgspec.json.encode(value)))
-        self._filled.set()
+        self._has_items.set()
 
     async def deliver(self) -> None:
         """Send notifications until cancelled."""
         while True:
             while self._queue:
                 await self._send_with_retries(self._queue.popleft()[1])
-            self._filled = trio.Event()
-            await self._filled.wait()
+            self._has_items = trio.Event()
+            await self._has_items.wait()
 
     async def _send_with_retries(self, body: bytes) -> None:
         pause = PAUSE_S_MIN
-        why = ""
+        reason = ""
         for attempt in range(1, ATTEMPTS_MAX + 1):
             failure = await self._endpoint.try_post(body)
             if failure is None:
                 self._count("sent")
                 log.debug("notification_sent", attempt=attempt)
                 return
-            why = failure.why
+            reason = failure.reason
             if failure.is_final:
                 break
-            log.info("notification_waits", attempt=attempt, detail=why)
+            log.info("notification_waits", attempt=attempt, detail=reason)
             if attempt < ATTEMPTS_MAX:
                 await trio.sleep(max(pause, failure.pause_s))
                 pause = min(2 * pause, PAUSE_S_MAX)
         self._count("failed")
-        log.warning("notification_failed", host=self._endpoint.host, detail=why)
+        log.warning("notification_failed", host=self._endpoint.host, detail=reason)
 
     def _build_signature_headers(self, body: bytes) -> dict[str, str]:
         return (
@@ -174,7 +176,7 @@ class Webhook:
 def parse_retry_after(text: str) -> float:
     """The pause that a header `Retry-After` asks for, in seconds or as a date; 0 if it asks for none."""
     try:
-        asked = float(text) if text.isdecimal() else parsedate_to_datetime(text).timestamp() - time.time()
+        delay_s = float(text) if text.isdecimal() else parsedate_to_datetime(text).timestamp() - time.time()
     except (ValueError, OverflowError):
         return 0.0
-    return min(max(asked, 0.0), RETRY_AFTER_S_MAX)
+    return min(max(delay_s, 0.0), RETRY_AFTER_S_MAX)

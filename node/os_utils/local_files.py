@@ -7,16 +7,16 @@ import stat
 from pathlib import Path
 from typing import IO, Final
 
-PART_BYTES: Final = 4 * 1_048_576
+HASH_CHUNK_BYTES: Final = 4 * 1_048_576
 """Bytes that are hashed at once. A file may be larger than memory."""
 
 
 def compute_digest_and_size(file: IO[bytes]) -> tuple[str, int]:
     """The SHA-256 in hex and the number of the bytes that are left to read. The file may be a pipe."""
     digest, size = hashlib.sha256(), 0
-    while part := file.read(PART_BYTES):
-        digest.update(part)
-        size += len(part)
+    while chunk := file.read(HASH_CHUNK_BYTES):
+        digest.update(chunk)
+        size += len(chunk)
     return digest.hexdigest(), size
 
 

@@ -11,10 +11,10 @@ from comity.protocol.errors import ConfigError
 
 MEMORY_VARIABLE: Final = "COMITY_MEMORY_DIR"
 """Environment variable: an in-memory directory for the decrypted contents of sealed assets. Defaults to `/dev/shm`."""
-_PRIVATE: Final = 0o700
+_PRIVATE_DIR_MODE: Final = 0o700
 
 
-def prepare_memory_folder(*, make: bool = True) -> Path:
+def prepare_memory_folder(*, create: bool = True) -> Path:
     """This user's folder in memory.
 
     Args:
@@ -25,10 +25,10 @@ def prepare_memory_folder(*, make: bool = True) -> Path:
     """
     folder = Path(os.environ.get(MEMORY_VARIABLE) or "/dev/shm", f"comity-{os.geteuid()}")  # noqa: S108  checked below
     remedy = f"set {MEMORY_VARIABLE} to a directory on an in-memory file system"
-    if not make and not os.path.lexists(folder):
+    if not create and not os.path.lexists(folder):
         return folder
     try:
-        folder.mkdir(_PRIVATE, exist_ok=True)
+        folder.mkdir(_PRIVATE_DIR_MODE, exist_ok=True)
         status = folder.lstat()
     except OSError as exc:
         raise ConfigError(

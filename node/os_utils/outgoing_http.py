@@ -21,7 +21,7 @@ from urllib.parse import SplitResult, unquote, urlsplit
 
 from comity.protocol.errors import ConfigError
 
-_PORTS: Final = {"http": 80, "https": 443}
+_DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ def build_http_route(url: SplitResult, timeout_s: float) -> HttpRoute:
     Raises:
         ConfigError: the environment names a proxy that is not `http://HOST:PORT`.
     """
-    host, port = url.hostname or "", url.port or _PORTS[url.scheme]
+    host, port = url.hostname or "", url.port or _DEFAULT_PORTS[url.scheme]
     target = (url.path or "/") + (f"?{url.query}" if url.query else "")
     proxy = find_environment_proxy(url.scheme, host, port)
     if url.scheme == "https":
@@ -83,15 +83,15 @@ def find_environment_proxy(scheme: str, host: str, port: int) -> Proxy | None:
     Raises:
         ConfigError: the environment names a proxy that is not `http://HOST:PORT`.
     """
-    named = urllib.request.getproxies_environment()
-    text = named.get(scheme) or named.get("all")
+    proxies = urllib.request.getproxies_environment()
+    text = proxies.get(scheme) or proxies.get("all")
     if not text or is_loopback(host) or should_bypass_proxy(host, port):
         return None
     try:
         return parse_proxy_url(text)
     except ValueError:
         # The value may hold a password, so it is not shown.
-        variable = f"{scheme if named.get(scheme) else 'all'}_proxy".upper()
+        variable = f"{scheme if proxies.get(scheme) else 'all'}_proxy".upper()
         raise ConfigError(f"{variable} must be a proxy URL in the format http://HOST:PORT.") from None
 
 
@@ -105,10 +105,12 @@ def parse_proxy_url(text: str, password: bytes = b"") -> Proxy:
     # With a slash in the password, its first part would be taken for the port.
     if parts.scheme != "http" or not parts.hostname or text.count("@") != parts.netloc.count("@"):
         raise ValueError
-    who = unquote(parts.username or "").encode() + b":" + (password or unquote(parts.password or "").encode())
-    code = base64.b64encode(who).decode()
-    headers = {"Proxy-Authorization": f"Basic {code}"} if parts.username is not None else {}
-    return Proxy(parts.hostname, parts.port or _PORTS["http"], headers)
+    credentials = (
+        unquote(parts.username or "").encode() + b":" + (password or unquote(parts.password or "").encode())
+    )
+    encoded = base64.b64encode(credentials).decode()
+    headers = {"Proxy-Authorization": f"Basic {encoded}"} if parts.username is not None else {}
+    return Proxy(parts.hostname, parts.port or _DEFAULT_PORTS["http"], headers)
 
 
 class _TunnelingHTTPSConnection(http.client.HTTPSConnection):
@@ -118,37 +120,35 @@ class _TunnelingHTTPSConnection(http.client.HTTPSConnection):
     """
 
     def __init__(self, host: str, port: int, timeout_s: float, proxy: Proxy | None) -> None:
-        self._secure = ssl.create_default_context()
+        self._ssl_context = ssl.create_default_context()
         # Python 3.13 sets this flag, which rejects the trusted roots of some inspecting proxies for their form.
-        self._secure.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        self._ssl_context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         self._proxy = proxy
-        super().__init__(host, port, timeout=timeout_s, context=self._secure)
+        super().__init__(host, port, timeout=timeout_s, context=self._ssl_context)
 
     def connect(self) -> None:
         if self._proxy is None:
             super().connect()
             return
         self.sock = socket.create_connection((self._proxy.host, self._proxy.port), self.timeout)
-        place = f"{_bracket_ipv6_host(self.host)}:{self.port}"
-        headers = {"Host": place, **self._proxy.headers}
-        lines = [f"CONNECT {place} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
+        host_port = f"{_bracket_ipv6_host(self.host)}:{self.port}"
+        headers = {"Host": host_port, **self._proxy.headers}
+        lines = [f"CONNECT {host_port} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
         self.sock.sendall("\r\n".join([*lines, "", ""]).encode())
-        with contextlib.closing(http.client.HTTPResponse(self.sock, method="CONNECT")) as answer:
-            answer.begin()
-            if answer.status != HTTPStatus.OK:
-                raise OSError(f"the proxy returned {answer.status} {answer.reason}"[:200])
-        self.sock = self._secure.wrap_socket(self.sock, server_hostname=self.host)
+        with contextlib.closing(http.client.HTTPResponse(self.sock, method="CONNECT")) as response:
+            response.begin()
+            if response.status != HTTPStatus.OK:
+                raise OSError(f"the proxy returned {response.status} {response.reason}"[:200])
+        self.sock = self._ssl_context.wrap_socket(self.sock, server_hostname=self.host)
 
 
 def should_bypass_proxy(host: str, port: int) -> bool:
     """Whether NO_PROXY lists a host: itself, a domain above it, its network, or `*`."""
-    exceptions = urllib.request.getproxies_environment().get("no", "")
-    for exception in exceptions.lower().replace(",", " ").split():
-        name = (
-            exception.removesuffix(f":{port}") if exception.count(":") == 1 or "]" in exception else exception
-        )
+    no_proxy = urllib.request.getproxies_environment().get("no", "")
+    for entry in no_proxy.lower().replace(",", " ").split():
+        name = entry.removesuffix(f":{port}") if entry.count(":") == 1 or "]" in entry else entry
         name = name.removeprefix("*").removeprefix(".").strip("[]")
-        if exception == "*" or (name and (host == name or host.endswith(f".{name}"))):
+        if entry == "*" or (name and (host == name or host.endswith(f".{name}"))):
             return True
         with contextlib.suppress(ValueError):
             if ipaddress.ip_address(host) in ipaddress.ip_network(name, strict=False):

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 LOCK_FILE: Final = "process.lock"
-_held: Final[list[int]] = []
+_locked_descriptors: Final[list[int]] = []
 """The locked files of this process. The system unlocks them when the process ends."""
 
 
@@ -31,7 +31,7 @@ def acquire_process_lock(file: Path) -> None:
 
     descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     fcntl.flock(descriptor, fcntl.LOCK_SH)
-    _held.append(descriptor)
+    _locked_descriptors.append(descriptor)
 
 
 def is_node_process_running(home: Path) -> bool:
@@ -54,14 +54,14 @@ def is_node_process_running(home: Path) -> bool:
 def find_listening_pid(path: Path) -> int | None:
     """The id of the process that listens on a Unix socket; 0 if the system does not tell it; None if none listens."""
     pid = 0
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as tried:
-        tried.setblocking(False)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
+        probe.setblocking(False)
         try:
-            tried.connect(str(path))
+            probe.connect(str(path))
             if hasattr(socket, "SO_PEERCRED"):
-                pid, _, _ = struct.unpack("3i", tried.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+                pid, _, _ = struct.unpack("3i", probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
             elif sys.platform == "darwin":
-                pid = tried.getsockopt(0, 2)  # SOL_LOCAL, LOCAL_PEERPID
+                pid = probe.getsockopt(0, 2)  # SOL_LOCAL, LOCAL_PEERPID
         except BlockingIOError:
             # Its queue is full.
             pass
@@ -76,5 +76,5 @@ def format_stop_instructions(path: Path) -> str:
     if pid is None:
         return ""
     # A process outside of this container has no id here.
-    by_hand = f"`kill {pid}`" if pid else "terminate its process"
-    return f"{by_hand}, or `systemctl stop comity-node` if it runs as a service"
+    manual_stop = f"`kill {pid}`" if pid else "terminate its process"
+    return f"{manual_stop}, or `systemctl stop comity-node` if it runs as a service"

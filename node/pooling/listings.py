@@ -36,9 +36,9 @@ from comity.node.pooling import site_responses
 from comity.node.pooling.site_responses import ResponseStatus
 from comity.protocol.bodies.execution import ShareRelease
 from comity.protocol.pooling.display_tables import DisplayTable
-from comity.protocol.pooling.records import ANSWERS, POOLED, Offer, is_site_response_asset
+from comity.protocol.pooling.records import POOLED, SITE_RESPONSES, Offer, is_site_response_asset
 
-IN_ONE_TURN: Final = 16
+READ_BATCH_SIZE: Final = 16
 """Questions that are read before other work gets its turn."""
 
 
@@ -48,56 +48,62 @@ def list_offered_tables(core: CoalitionCore) -> list[OfferedTable]:
             core.coalition.hex(),
             core.name,
             terms,
-            [_build_offer_entry(core, offer) for offer in get_latest_offers(core.holdings, name).values()],
-            sorted(core.holdings.epoch.members.keys() - {core.identity.member}),
+            [_build_offer_entry(core, offer) for offer in get_latest_offers(core.record_set, name).values()],
+            sorted(core.record_set.epoch.members.keys() - {core.identity.member}),
         )
-        for name, terms in get_current_pool_tables(core.holdings).items()
+        for name, terms in get_current_pool_tables(core.record_set).items()
     ]
 
 
 def _build_offer_entry(core: CoalitionCore, offer: OfferRecord) -> OfferEntry:
     body = offer.body
-    of_site = (earlier for earlier in core.holdings.list_by_type(Offer) if earlier.member == offer.member)
-    losses = (earlier for earlier in of_site if earlier.body.forgets and earlier.body.memory == body.memory)
+    site_offers = (
+        earlier for earlier in core.record_set.list_by_type(Offer) if earlier.member == offer.member
+    )
+    losses = (
+        earlier for earlier in site_offers if earlier.body.forgets and earlier.body.memory == body.memory
+    )
     return OfferEntry(
         offer=offer.id.hex(),
         site=offer.member,
         until=body.not_after,
         least_group=body.least_group,
-        approvals=list(list_required_approvals(core.holdings, offer)),
+        approvals=list(list_required_approvals(core.record_set, offer)),
         askers=list(body.askers),
         lacks=list(body.lacks),
-        ended=explain_why_inactive(core.holdings, offer, core.clock.now()),
+        ended=explain_why_inactive(core.record_set, offer, core.clock.now()),
         loss_accepted=max((loss.header.at for loss in losses), default=0),
         cut=body.cut,
     )
 
 
-def describe_job_failure(done: JobResult) -> str:
+def describe_job_failure(result: JobResult) -> str:
     """Why a job has failed, for the site's own people."""
-    return join_sentences(done.message, done.private)
+    return join_sentences(result.message, result.private)
 
 
 def describe_own_offer(
-    core: CoalitionCore, home: NodeDirectory, offer: OfferRecord, checked: JobResult
+    core: CoalitionCore, home: NodeDirectory, offer: OfferRecord, check_result: JobResult
 ) -> OwnOffer:
-    form, table = pool_files.load_offer_details(home, offer.id), offer.body.table
-    problems = [*filter(None, [describe_job_failure(checked)]), *checked.misfits]
-    if checked.lacks_memory:
-        leaves = "no responses are sent" if offer.body.cut else "only count ranges are sent"
+    request, table = pool_files.load_offer_details(home, offer.id), offer.body.table
+    problems = [*filter(None, [describe_job_failure(check_result)]), *check_result.misfits]
+    if check_result.lacks_memory:
+        consequence = "no responses are sent" if offer.body.cut else "only count ranges are sent"
         problems.append(
-            f"The history of earlier responses is lost, is full, or does not match these rows, so {leaves}."
+            f"The history of earlier responses is lost, is full, or does not match these rows, so {consequence}."
             f" To continue without it, run: comity offer --accept-loss {table}"
         )
-    source = (form.asset or form.file) if form is not None else ""
+    source = (request.asset or request.file) if request is not None else ""
     entry = _build_offer_entry(core, offer)
-    rows, persons = checked.rows_made, checked.persons
-    offered = OwnOffer(table, core.name, source, entry, problems, rows, persons, form, checked.assumptions)
+    rows, persons = check_result.rows_made, check_result.persons
+    offered = OwnOffer(
+        table, core.name, source, entry, problems, rows, persons, request, check_result.assumptions
+    )
     return replace(
         offered,
-        waiting_rows=checked.waiting_rows,
-        figures_held=checked.figures_held,
-        figures_max=checked.figures_max,
+        waiting_rows=check_result.waiting_rows,
+        figures_held=check_result.figures_held,
+        figures_max=check_result.figures_max,
     )
 
 
@@ -106,39 +112,40 @@ def load_query_entries(
     home: NodeDirectory,
     failures: Mapping[bytes, ResponseStatus],
     limit: int,
-    beginning: str = "",
+    id_prefix: str = "",
 ) -> Iterator[list[PooledQueryEntry] | None]:
     """The newest questions whose ids have a beginning. Yields None in between, so that other work gets its turn."""
     entries: list[PooledQueryEntry] = []
-    for question in islice(
-        (asked for asked in iter_pooled_queries(core) if asked.id.hex().startswith(beginning)), limit
+    for query in islice(
+        (candidate for candidate in iter_pooled_queries(core) if candidate.id.hex().startswith(id_prefix)),
+        limit,
     ):
-        entry = build_query_entry(core, question)
-        if core.identity.member in question.body.sites:
-            entry = _add_response_status(core, home, question, entry, failures.get(question.id))
-        if beginning and (kept := pool_files.load_statistics(home, bytes.fromhex(entry.answer))):
-            entry = replace(entry, withheld=kept.withheld)
+        entry = build_query_entry(core, query)
+        if core.identity.member in query.body.sites:
+            entry = _add_response_status(core, home, query, entry, failures.get(query.id))
+        if id_prefix and (stored := pool_files.load_statistics(home, bytes.fromhex(entry.answer))):
+            entry = replace(entry, withheld=stored.withheld)
         entries.append(entry)
-        if len(entries) % IN_ONE_TURN == 0:
+        if len(entries) % READ_BATCH_SIZE == 0:
             yield None
     yield entries
 
 
-def build_query_entry(core: CoalitionCore, question: QuestionRecord) -> PooledQueryEntry:
-    body, is_own = question.body, question.member == core.identity.member
-    pooled = next(iter_own_query_versions(core, question, POOLED), None)
+def build_query_entry(core: CoalitionCore, query: QuestionRecord) -> PooledQueryEntry:
+    body, is_own = query.body, query.member == core.identity.member
+    pooled = next(iter_own_query_versions(core, query, POOLED), None)
     return PooledQueryEntry(
-        question=question.id.hex(),
+        question=query.id.hex(),
         coalition=core.coalition.hex(),
         coalition_name=core.name,
-        at=question.header.at,
-        asker=question.member,
+        at=query.header.at,
+        asker=query.member,
         table=body.table,
         sql=body.sql,
         purpose=body.purpose,
         credential=body.credential.hex(),
         sites=list(body.sites),
-        pooled_asset=get_own_query_asset_id(core, question, POOLED) if is_own else "",
+        pooled_asset=get_own_query_asset_id(core, query, POOLED) if is_own else "",
         pooled=pooled.id.hex() if pooled is not None else "",
     )
 
@@ -146,18 +153,20 @@ def build_query_entry(core: CoalitionCore, question: QuestionRecord) -> PooledQu
 def _add_response_status(
     core: CoalitionCore,
     home: NodeDirectory,
-    question: QuestionRecord,
+    query: QuestionRecord,
     entry: PooledQueryEntry,
     failure: ResponseStatus | None,
 ) -> PooledQueryEntry:
-    left = [answer.id.hex() for answer in site_responses.list_sent_responses(core, question)]
-    newest = next((answer.id.hex() for answer in iter_own_query_versions(core, question)), "")
-    standing = failure or (
-        ResponseStatus("left") if newest in left else site_responses.get_response_status(core, home, question)
+    sent_ids = [response.id.hex() for response in site_responses.list_sent_responses(core, query)]
+    newest = next((response.id.hex() for response in iter_own_query_versions(core, query)), "")
+    status = failure or (
+        ResponseStatus("left")
+        if newest in sent_ids
+        else site_responses.get_response_status(core, home, query)
     )
-    asset = get_own_query_asset_id(core, question, ANSWERS)
+    asset = get_own_query_asset_id(core, query, SITE_RESPONSES)
     return replace(
-        entry, state=standing.state, reason=standing.reason, answer_asset=asset, answer=newest, left=left
+        entry, state=status.state, reason=status.reason, answer_asset=asset, answer=newest, left=sent_ids
     )
 
 
@@ -169,11 +178,11 @@ def read_aggregates(core: CoalitionCore, home: NodeDirectory, version: bytes) ->
     """
     core = core.coalitions.find_core_with_record(version, core)
     record = get_version_record(core, version)
-    if is_site_response_asset(record.body.asset) and not list_copy_recipients(core.holdings, record):
+    if is_site_response_asset(record.body.asset) and not list_copy_recipients(core.record_set, record):
         raise RequestRefusedError(
             "look_refused",
             "This response has not been sent, so only an approver can view it.",
             hint="An approver can view it with `comity release show`.",
         )
-    cleared = authorize_access(AccessRequest("check", core, [(core, record)]))
-    return read_aggregate_table(cleared, home, ShareRelease(NO_SALT, to=core.identity.node, role="check"))
+    grant = authorize_access(AccessRequest("check", core, [(core, record)]))
+    return read_aggregate_table(grant, home, ShareRelease(NO_SALT, to=core.identity.node, role="check"))

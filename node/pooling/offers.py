@@ -42,114 +42,124 @@ def build_offer_refusal(message: str, hint: str = "") -> RequestRefusedError:
 
 
 def find_own_offer(core: CoalitionCore, table: str) -> OfferRecord | None:
-    return get_latest_offers(core.holdings, table).get(core.identity.member)
+    return get_latest_offers(core.record_set, table).get(core.identity.member)
 
 
-def normalize_offer_columns(form: OfferRequest, terms: TableTerms) -> OfferRequest:
+def normalize_offer_columns(request: OfferRequest, terms: TableTerms) -> OfferRequest:
     """A form that names columns as the terms do. Raises: Refused: it names another column."""
     names = {name.casefold(): name for name in terms.names}
-    for name in (*form.columns, *form.values, *form.lacks):
+    for name in (*request.columns, *request.values, *request.lacks):
         if name.casefold() not in names:
             raise build_offer_refusal(
                 f"The table definition of {terms.name} has no column {name}. Its columns are:"
                 f" {format_truncated_list(terms.names)}"
             )
-    lacks = sorted({names[name.casefold()] for name in form.lacks})
-    if terms.person in lacks:
+    omitted = sorted({names[name.casefold()] for name in request.lacks})
+    if terms.person in omitted:
         raise build_offer_refusal(
             f"The column {terms.person} cannot be omitted, because Comity uses it to count individuals."
         )
     return replace(
-        form,
-        columns={names[name.casefold()]: own for name, own in form.columns.items()},
-        values={names[name.casefold()]: values for name, values in form.values.items()},
-        lacks=lacks,
+        request,
+        columns={names[name.casefold()]: local_name for name, local_name in request.columns.items()},
+        values={names[name.casefold()]: values for name, values in request.values.items()},
+        lacks=omitted,
     )
 
 
-def draft_offer(core: CoalitionCore, home: NodeDirectory, form: OfferRequest) -> tuple[Offer, bool]:
+def draft_offer(core: CoalitionCore, home: NodeDirectory, request: OfferRequest) -> tuple[Offer, bool]:
     """The body of an offer, and whether its memory is new.
 
     Raises:
         Refused: the form is laxer than the terms, or names what the coalition lacks.
     """
-    terms = get_current_pool_tables(core.holdings)[form.table]
+    terms = get_current_pool_tables(core.record_set)[request.table]
     classes = [entry.name for entry in require_governance(core).taxonomy.classes]
-    if 0 < form.least_group < terms.least_group:
+    if 0 < request.least_group < terms.least_group:
         raise build_offer_refusal(
             f"The table definition requires a minimum group size of {terms.least_group}. A site can raise"
             " this minimum but not lower it."
         )
-    if form.questions_per_day > terms.questions_per_day:
+    if request.questions_per_day > terms.questions_per_day:
         raise build_offer_refusal(
             f"The table definition allows {terms.questions_per_day} queries per day. A site can lower this"
             " limit but not raise it."
         )
-    if form.approval not in ("", *classes):
+    if request.approval not in ("", *classes):
         raise build_offer_refusal(
-            f"{core.name} has no authority class {form.approval}. Its authority classes are:"
+            f"{core.name} has no authority class {request.approval}. Its authority classes are:"
             f" {format_truncated_list(classes)}"
         )
-    if others := set(form.askers) - core.holdings.epoch.members.keys():
+    if others := set(request.askers) - core.record_set.epoch.members.keys():
         raise build_offer_refusal(f"{min(others)} is not a member of {core.name}.")
-    if form.days < 1:
+    if request.days < 1:
         raise build_offer_refusal("An offer must be valid for at least one day.")
     # Each answer is a step under this credential.
     resolve_step_credential(
         core, StepRequest("", "", "", "", "", []), StepDefaults("", get_default_credential_id(core))
     )
-    memory = _find_existing_history_id(core, home, form)
+    history_id = _find_existing_history_id(core, home, request)
     offer = Offer(
         NO_SALT,
         terms.name,
         compute_terms_digest(terms),
-        core.clock.now() + form.days * DAY_S,
-        form.least_group or terms.least_group,
-        form.questions_per_day or terms.questions_per_day,
-        memory or secrets.token_bytes(DIGEST_BYTES),
-        tuple(sorted(set(form.askers))),
-        form.approval or None,
-        tuple(form.lacks),
-        cut=core.clock.now() if form.cut else 0,
+        core.clock.now() + request.days * DAY_S,
+        request.least_group or terms.least_group,
+        request.questions_per_day or terms.questions_per_day,
+        history_id or secrets.token_bytes(DIGEST_BYTES),
+        tuple(sorted(set(request.askers))),
+        request.approval or None,
+        tuple(request.lacks),
+        cut=core.clock.now() if request.cut else 0,
     )
     try:
-        return msgspec.convert(msgspec.structs.asdict(offer), Offer), memory is None
+        return msgspec.convert(msgspec.structs.asdict(offer), Offer), history_id is None
     except msgspec.ValidationError as exc:
         raise RequestRefusedError("form_invalid", describe_validation_error(exc), 422) from exc
 
 
-def _find_existing_history_id(core: CoalitionCore, home: NodeDirectory, form: OfferRequest) -> bytes | None:
+def _find_existing_history_id(
+    core: CoalitionCore, home: NodeDirectory, request: OfferRequest
+) -> bytes | None:
     """The memory of earlier offers of the same table, or of the same data in any coalition. Withdrawals keep it."""
-    memories: set[bytes] = set()
-    for offer in (offer for holder in core.coalitions for offer in holder.holdings.list_by_type(Offer)):
+    history_ids: set[bytes] = set()
+    for offer in (
+        offer for coalition in core.coalitions for offer in coalition.record_set.list_by_type(Offer)
+    ):
         if offer.member != core.identity.member:
             continue
         earlier = pool_files.load_offer_details(home, offer.id)
-        has_same_data = earlier is not None and get_source_name(core, earlier) == get_source_name(core, form)
-        if has_same_data or (offer.header.coalition, offer.body.table) == (core.coalition, form.table):
-            memories.add(offer.body.memory)
-    if len(memories) > 1:
+        has_same_data = earlier is not None and get_source_name(core, earlier) == get_source_name(
+            core, request
+        )
+        if has_same_data or (offer.header.coalition, offer.body.table) == (core.coalition, request.table):
+            history_ids.add(offer.body.memory)
+    if len(history_ids) > 1:
         raise build_offer_refusal(
             "This data was previously offered under a different name, and different data was offered as"
-            f" {form.table}. Each of those offers has its own history of responses, which protects small"
+            f" {request.table}. Each of those offers has its own history of responses, which protects small"
             " groups. Comity cannot check new responses against both response histories.",
             "Ask the members to define a table with a new name.",
         )
-    return next(iter(memories), None)
+    return next(iter(history_ids), None)
 
 
-def get_source_name(core: CoalitionCore, form: OfferRequest) -> str:
-    return resolve_asset_id(core, form.asset) if form.asset else form.file
+def get_source_name(core: CoalitionCore, request: OfferRequest) -> str:
+    return resolve_asset_id(core, request.asset) if request.asset else request.file
 
 
-def publish_offer(core: CoalitionCore, home: NodeDirectory, form: OfferRequest, body: Offer) -> OfferRecord:
+def publish_offer(
+    core: CoalitionCore, home: NodeDirectory, request: OfferRequest, body: Offer
+) -> OfferRecord:
     """Sign an offer in the place of the earlier ones."""
     # An equal offer of the same second would be the record that is withdrawn here.
     body = msgspec.structs.replace(body, salt=secrets.token_bytes(len(NO_SALT)))
-    offer = core.identity.author.create_verified_record(core.holdings.directory, body, core.clock.now())
-    pool_files.save_offer_details(home, offer.id, form)
+    offer = core.identity.signing_identity.create_verified_record(
+        core.record_set.directory, body, core.clock.now()
+    )
+    pool_files.save_offer_details(home, offer.id, request)
     reason = "memory_loss_accepted" if body.forgets else "replaced"
-    core.publish([*_sign_offer_revocations(core, form.table, reason), offer.record], durable=True)
+    core.publish([*_sign_offer_revocations(core, request.table, reason), offer.record], durable=True)
     return offer
 
 
@@ -158,59 +168,61 @@ def withdraw_offer(core: CoalitionCore, table: str) -> None:
 
 
 def _sign_offer_revocations(core: CoalitionCore, table: str, reason: str) -> list[SignedRecord]:
-    own = (offer for offer in core.holdings.list_by_type(Offer) if offer.member == core.identity.member)
-    standing = (offer for offer in own if not is_withdrawn(core.holdings, offer))
+    own_offers = (
+        offer for offer in core.record_set.list_by_type(Offer) if offer.member == core.identity.member
+    )
+    active = (offer for offer in own_offers if not is_withdrawn(core.record_set, offer))
     return [
-        core.identity.author.create_record(
+        core.identity.signing_identity.create_record(
             "revocation", Revocation(NO_SALT, reason), core.clock.now(), subject=(offer.id,)
         )
-        for offer in standing
+        for offer in active
         if offer.body.table == table
     ]
 
 
 def get_history_path(core: CoalitionCore, home: NodeDirectory, offer: Offer) -> Path:
-    restored_at = max((restore.at for restore in core.restored.read()), default=0)
+    restored_at = max((restore.at for restore in core.restore_state.read_restores()), default=0)
     return pool_files.prepare_response_history_path(home, offer.memory, restored_at)
 
 
 def resolve_data_for_offer(core: CoalitionCore, home: NodeDirectory, offer: OfferRecord) -> OfferedData:
-    """As `data_of`, for an offer in force."""
-    form = pool_files.load_offer_details(home, offer.id)
-    if form is None:
+    """As `resolve_offered_data`, for an offer in force."""
+    request = pool_files.load_offer_details(home, offer.id)
+    if request is None:
         raise build_offer_refusal(
             "This node has no record of which data the offer refers to.", "Offer the table again."
         )
-    return resolve_offered_data(core, home, form, offer.body)
+    return resolve_offered_data(core, home, request, offer.body)
 
 
 def resolve_offered_data(
-    core: CoalitionCore, home: NodeDirectory, form: OfferRequest, offer: Offer
+    core: CoalitionCore, home: NodeDirectory, request: OfferRequest, offer: Offer
 ) -> OfferedData:
     """The offered data as they are now. Rules see a file as the asset with the table's name.
 
     Raises:
         Refused: the file is missing, or the asset cannot be queried.
     """
-    asset = resolve_asset_id(core, form.asset or form.table)
+    asset = resolve_asset_id(core, request.asset or request.table)
     core.coalitions.require_coalitions_available([asset])
     if core.read_audit_mode().covers(asset):
         raise build_offer_refusal(
             f"{asset} is in audit mode, so its rules would not be enforced.",
             "End audit mode for this asset first.",
         )
-    table = _require_own_usable_table(core, asset) if form.asset else None
-    state = table.list_version_ids() if table is not None else _read_file_fingerprint(Path(form.file))
+    table = _require_own_usable_table(core, asset) if request.asset else None
+    state = table.list_version_ids() if table is not None else _read_file_fingerprint(Path(request.file))
     # Another reading of the same bytes is another table. Offers without these options keep their stamps.
-    cut = f"{core.coalition.hex()} {form.table} {offer.cut}" if offer.cut else ""
-    stamp = sha256(encode([asset, state, *filter(None, (form.encoding, form.time_zone, cut))]))
+    cut = f"{core.coalition.hex()} {request.table} {offer.cut}" if offer.cut else ""
+    stamp = sha256(encode([asset, state, *filter(None, (request.encoding, request.time_zone, cut))]))
     data_keys.ensure_data_secret(home)
     return OfferedData(
-        form=form,
-        terms=get_current_pool_tables(core.holdings)[form.table],
+        form=request,
+        terms=get_current_pool_tables(core.record_set)[request.table],
         asset=asset,
         table=table.to_runner_table() if table is not None else None,
-        is_governed=any(is_asset_governed(holder, asset) for holder in core.coalitions),
+        is_governed=any(is_asset_governed(coalition, asset) for coalition in core.coalitions),
         stamp=stamp.hex(),
         purpose=resolve_purpose(core, ""),
         memory=str(get_history_path(core, home, offer)),
@@ -250,5 +262,5 @@ def _read_file_fingerprint(path: Path) -> list[str]:
 
 def list_active_offers(core: CoalitionCore) -> list[OfferRecord]:
     """The offers that this organization has not withdrawn."""
-    tables = sorted({offer.body.table for offer in core.holdings.list_by_type(Offer)})
+    tables = sorted({offer.body.table for offer in core.record_set.list_by_type(Offer)})
     return list(filter(None, (find_own_offer(core, table) for table in tables)))

@@ -39,7 +39,7 @@ from comity.node.derived_state.pooled_queries import (
     iter_pooled_queries,
 )
 from comity.node.derived_state.results import VersionRecord
-from comity.node.derived_state.step_responses import PERMITTED
+from comity.node.derived_state.step_responses import PERMITTED_OUTCOMES
 from comity.node.derived_state.versions import get_version_record, list_records_across_coalitions
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, resolve_step_credential
@@ -54,66 +54,70 @@ from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
 from comity.protocol.exchange.frames import SiteQueryFrame, SiteResponseFrame, decode_response, encode_frame
 from comity.protocol.pooling.records import (
-    ANSWERS,
     POOLED,
-    QUESTION_S_MAX,
+    QUERY_OPEN_S_MAX,
+    SITE_RESPONSES,
     PooledQuery,
     build_query_asset_id,
     compute_terms_digest,
 )
 from comity.protocol.serialization.identifiers import get_member_id
 
-LEFT_S_MIN: Final = 600
+REMAINING_S_MIN: Final = 600
 """A question that ends sooner is asked anew."""
-_BEST_FIRST: Final = ("answered", "working", "declined", "waits")
+_STATES_BEST_FIRST: Final = ("answered", "working", "declined", "waits")
 
 
 def _build_query_refusal(message: str, hint: str = "") -> RequestRefusedError:
     return RequestRefusedError("question_refused", message, 409, hint)
 
 
-def submit_query(core: CoalitionCore, form: PooledQueryRequest, defaults: StepDefaults) -> QuestionRecord:
+def submit_query(core: CoalitionCore, request: PooledQueryRequest, defaults: StepDefaults) -> QuestionRecord:
     """Sign a question, unless an equal one is open for exactly these sites.
 
     Raises:
         Refused: `question_refused`, or the credential or the purpose is wrong.
     """
-    offering, now = list(get_latest_offers(core.holdings, form.table)), core.clock.now()
-    if not offering:
+    offering_sites, now = list(get_latest_offers(core.record_set, request.table)), core.clock.now()
+    if not offering_sites:
         raise _build_query_refusal(
-            f"No site offers the table {form.table}.",
-            f"A site can offer it by running: comity offer FILE --as {form.table}",
+            f"No site offers the table {request.table}.",
+            f"A site can offer it by running: comity offer FILE --as {request.table}",
         )
-    if others := set(form.sites).difference(offering):
+    if others := set(request.sites).difference(offering_sites):
         raise _build_query_refusal(
-            f"{min(others)} does not offer {form.table}. It is offered by: {', '.join(offering)}."
+            f"{min(others)} does not offer {request.table}. It is offered by: {', '.join(offering_sites)}."
         )
     credential = resolve_step_credential(
-        core, StepRequest("", "", "", "", "", [], credential=form.credential), defaults
+        core, StepRequest("", "", "", "", "", [], credential=request.credential), defaults
     )
-    purpose, _ = resolve_common_purpose([core], form.purpose, defaults.purpose)
+    purpose, _ = resolve_common_purpose([core], request.purpose, defaults.purpose)
     validate_purpose(core, purpose, credential.body)
-    terms = compute_terms_digest(get_current_pool_tables(core.holdings)[form.table])
-    sites = tuple(sorted(set(form.sites or offering)))
-    expires = now + QUESTION_S_MAX
+    terms = compute_terms_digest(get_current_pool_tables(core.record_set)[request.table])
+    sites = tuple(sorted(set(request.sites or offering_sites)))
+    expires = now + QUERY_OPEN_S_MAX
     body = PooledQuery(
-        NO_SALT, form.table, terms, form.sql, purpose, credential.id, sites, expires, fixed_sites=True
+        NO_SALT, request.table, terms, request.sql, purpose, credential.id, sites, expires, fixed_sites=True
     )
-    earlier = iter_pooled_queries(core, since=now + LEFT_S_MIN - QUESTION_S_MAX, asker=core.identity.member)
-    question = next((asked for asked in earlier if _is_same_query(asked.body, body)), None)
+    earlier = iter_pooled_queries(
+        core, since=now + REMAINING_S_MIN - QUERY_OPEN_S_MAX, requester=core.identity.member
+    )
+    query = next((record for record in earlier if _is_same_query(record.body, body)), None)
     try:
-        question = question or core.identity.author.create_verified_record(core.holdings.directory, body, now)
+        query = query or core.identity.signing_identity.create_verified_record(
+            core.record_set.directory, body, now
+        )
     except (LocalProtocolError, DecodeError) as exc:
         raise RequestRefusedError("form_invalid", describe_validation_error(exc), 422) from exc
-    if reason := explain_query_invalid(core, question):
+    if reason := explain_query_invalid(core, query):
         raise _build_query_refusal(f"Cannot submit the query: {reason}.")
-    if core.read_audit_mode().covers(get_own_query_asset_id(core, question, POOLED)):
+    if core.read_audit_mode().covers(get_own_query_asset_id(core, query, POOLED)):
         raise _build_query_refusal(
             f"{POOLED}/** is in audit mode, but pooling site responses requires a permit. Pooled query"
             " results are stored under that pattern, so end audit mode for it first."
         )
-    core.publish([question.record], durable=True)
-    return question
+    core.publish([query.record], durable=True)
+    return query
 
 
 def _is_same_query(earlier: PooledQuery, new: PooledQuery) -> bool:
@@ -121,52 +125,50 @@ def _is_same_query(earlier: PooledQuery, new: PooledQuery) -> bool:
     return all(getattr(earlier, name) == getattr(new, name) for name in fields)
 
 
-def require_own_query(core: CoalitionCore, question: str) -> QuestionRecord:
-    asked = core.holdings.get(parse_hex_id(question, "question"), PooledQuery)
-    if asked is None or asked.member != core.identity.member:
+def require_own_query(core: CoalitionCore, query_id: str) -> QuestionRecord:
+    record = core.record_set.get(parse_hex_id(query_id, "question"), PooledQuery)
+    if record is None or record.member != core.identity.member:
         raise RequestRefusedError(
-            "not_found", f"Your organization has no query with the ID {question[:16]}.", 404
+            "not_found", f"Your organization has no query with the ID {query_id[:16]}.", 404
         )
-    return asked
+    return record
 
 
 async def fetch_site_response(
-    service: CoalitionService, site: Site, question: QuestionRecord, form: CollectRequest
+    service: CoalitionService, site: Site, query: QuestionRecord, request: CollectRequest
 ) -> CollectResponse:
     """Ask a site for its answer. Only a permitted step that reads the answer gets its file."""
-    core, epoch = service.core, await service.call(lambda: service.core.holdings.epoch)
-    absent = sorted(epoch.members.keys() - service.get_connected_members() - {core.identity.member})
-    if form.site in absent:
+    core, epoch = service.core, await service.call(lambda: service.core.record_set.epoch)
+    offline = sorted(epoch.members.keys() - service.get_connected_members() - {core.identity.member})
+    if request.site in offline:
         return CollectResponse("offline")
-    if len(epoch.members) - len(absent) < epoch.quorum:
+    if len(epoch.members) - len(offline) < epoch.quorum:
         reason = (
             f"no quorum: {epoch.quorum} of {len(epoch.members)} members must vote, and these are offline:"
-            f" {', '.join(absent)}"
+            f" {', '.join(offline)}"
         )
         return CollectResponse("waits", reason)
-    request = await service.call(_build_site_request, core, question, form)
-    if form.site == core.identity.member:
-        replies = [await site.handle_response_request(service, form.site, request)]
+    frame = await service.call(_build_site_request, core, query, request)
+    if request.site == core.identity.member:
+        replies = [await site.handle_response_request(service, request.site, frame)]
     else:
         # Only one node of a site has the table.
-        nodes = sorted(node for node in service.get_connected_nodes() if get_member_id(node) == form.site)
-        replies = [
-            reply for node in nodes if (reply := await _request_reply_from_node(service, node, request))
-        ]
+        nodes = sorted(node for node in service.get_connected_nodes() if get_member_id(node) == request.site)
+        replies = [reply for node in nodes if (reply := await _request_reply_from_node(service, node, frame))]
     if not replies:
         return CollectResponse("offline")
-    reply = min(replies, key=lambda reply: _BEST_FIRST.index(reply.state))
+    reply = min(replies, key=lambda reply: _STATES_BEST_FIRST.index(reply.state))
     if (reply.state, reply.reason) == ("waits", ""):
-        return CollectResponse("waits", await service.call(_guess_wait_reason, core, question, form.site))
+        return CollectResponse("waits", await service.call(_guess_wait_reason, core, query, request.site))
     if reply.state != "answered":
         return CollectResponse(reply.state, escape_invisible(reply.reason))
-    return await service.call(_accept_site_response, core, question, form, reply)
+    return await service.call(_accept_site_response, core, query, request, reply)
 
 
-def _guess_wait_reason(core: CoalitionCore, question: QuestionRecord, site: str) -> str:
+def _guess_wait_reason(core: CoalitionCore, query: QuestionRecord, site: str) -> str:
     """A site does not say why it waits. Its offer may."""
     approvals = list_required_approvals(
-        core.holdings, get_latest_offers(core.holdings, question.body.table).get(site)
+        core.record_set, get_latest_offers(core.record_set, query.body.table).get(site)
     )
     return (
         "each response must be approved by a person at the site"
@@ -188,67 +190,72 @@ async def _request_reply_from_node(
 
 
 def _build_site_request(
-    core: CoalitionCore, question: QuestionRecord, form: CollectRequest
+    core: CoalitionCore, query: QuestionRecord, request: CollectRequest
 ) -> SiteQueryFrame:
-    pooled = next(iter_own_query_versions(core, question, POOLED), None)
-    read = core.holdings.get_all(pooled.body.inputs if pooled is not None else (), MaterializationRecord)
-    records = (*reversed(list(get_credential_chain(question.body.credential, core.holdings))), question)
+    pooled = next(iter_own_query_versions(core, query, POOLED), None)
+    input_versions = core.record_set.get_all(
+        pooled.body.inputs if pooled is not None else (), MaterializationRecord
+    )
+    records = (*reversed(list(get_credential_chain(query.body.credential, core.record_set))), query)
     return SiteQueryFrame(
-        question.id,
+        query.id,
         tuple(record.record.to_bytes() for record in records),
-        pooled=next((answer.id for answer in read if answer.member == form.site), None),
-        again=bool(form.intent),
+        pooled=next((response.id for response in input_versions if response.member == request.site), None),
+        again=bool(request.intent),
     )
 
 
 def _accept_site_response(
-    core: CoalitionCore, question: QuestionRecord, form: CollectRequest, reply: SiteResponseFrame
+    core: CoalitionCore, query: QuestionRecord, request: CollectRequest, reply: SiteResponseFrame
 ) -> CollectResponse:
-    asset = build_query_asset_id(form.site, ANSWERS, question.body.table, core.coalition, question.id)
+    asset = build_query_asset_id(request.site, SITE_RESPONSES, query.body.table, core.coalition, query.id)
     try:
-        answer = core.holdings.get(
+        response = core.record_set.get(
             import_sidecar(core, base64.b64encode(reply.sidecar).decode()), MaterializationRecord
         )
     except DecodeError:
-        answer = None
-    if answer is None or answer.body.asset != asset:
+        response = None
+    if response is None or response.body.asset != asset:
         return CollectResponse("declined", "the site's response did not include its materialization record")
-    offer = find_originating_offer(core.holdings, answer)
+    offer = find_originating_offer(core.record_set, response)
     if offer is None:
         return CollectResponse("working", "this node has not received the site's offer yet")
     cut = offer.body.cut
-    if not form.intent:
+    if not request.intent:
         return CollectResponse("answered", asset=asset, cut=cut)
-    intent = parse_hex_id(form.intent, "intent")
-    if decisions.resolve_step_decision(core, intent).outcome not in PERMITTED:
+    intent = parse_hex_id(request.intent, "intent")
+    if decisions.resolve_step_decision(core, intent).outcome not in PERMITTED_OUTCOMES:
         raise RequestRefusedError("not_permitted", "The intent has no permit.")
     permits = list_step_permits(core, intent)
-    if not any(answer.id in held.intent.body.collect_input_ids() for held in permits):
+    if not any(response.id in step_permit.intent.body.collect_input_ids() for step_permit in permits):
         return CollectResponse("waits", "the permit covers a different version of the site's response")
-    authorize_access(AccessRequest("extract", core, [(core, answer)], permits))
+    authorize_access(AccessRequest("extract", core, [(core, response)], permits))
     return CollectResponse("answered", asset=asset, file=reply.file, cut=cut)
 
 
 def save_pooled_result(
-    core: CoalitionCore, home: NodeDirectory, form: PooledResultRequest
+    core: CoalitionCore, home: NodeDirectory, request: PooledResultRequest
 ) -> tuple[CoalitionCore, VersionRecord]:
     """Keep the file of pooled figures. Returns their record in the question's coalition."""
-    version = parse_hex_id(form.version, "version")
+    version = parse_hex_id(request.version, "version")
     core = core.coalitions.find_core_with_record(version, core)
-    for holder, twin in list_records_across_coalitions(core, get_version_record(core, version)):
-        question = find_originating_query(holder.holdings, twin)
-        if question is None or twin.body.asset != get_own_query_asset_id(holder, question, POOLED):
+    for coalition, counterpart in list_records_across_coalitions(core, get_version_record(core, version)):
+        query = find_originating_query(coalition.record_set, counterpart)
+        if query is None or counterpart.body.asset != get_own_query_asset_id(coalition, query, POOLED):
             continue
-        if form.file is not None:
-            if (form.file.digest, form.file.is_sealed) != (twin.body.content.digest, bool(twin.body.seal)):
+        if request.file is not None:
+            if (request.file.digest, request.file.is_sealed) != (
+                counterpart.body.content.digest,
+                bool(counterpart.body.seal),
+            ):
                 raise RequestRefusedError(
                     "form_invalid",
                     "The request field `file` does not match the version's record. Its digest or its"
                     " encryption status is different.",
                     422,
                 )
-            pool_files.save_statistics(home, twin.id, pool_files.StoredStatistics(form.file))
-        return holder, twin
+            pool_files.save_statistics(home, counterpart.id, pool_files.StoredStatistics(request.file))
+        return coalition, counterpart
     raise RequestRefusedError(
         "not_found", "This version is not the result of a pooled query by your organization.", 404
     )
@@ -256,11 +263,11 @@ def save_pooled_result(
 
 def export_pooled_bundle(core: CoalitionCore, pooled: VersionRecord) -> bytes:
     """The records for the proof of pooled figures."""
-    answers = core.holdings.get_all(pooled.body.inputs, MaterializationRecord)
-    offers = map(partial(find_originating_offer, core.holdings), answers)
-    targets = filter(None, (pooled, find_originating_query(core.holdings, pooled), *answers, *offers))
+    responses = core.record_set.get_all(pooled.body.inputs, MaterializationRecord)
+    offers = map(partial(find_originating_offer, core.record_set), responses)
+    targets = filter(None, (pooled, find_originating_query(core.record_set, pooled), *responses, *offers))
     try:
-        return export_bundle((record.id for record in targets), core.holdings).to_bytes()
+        return export_bundle((record.id for record in targets), core.record_set).to_bytes()
     except VerificationError as exc:
         raise RequestRefusedError(
             "lineage_incomplete", str(exc), 409, "Try again when all sites are online."

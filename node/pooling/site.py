@@ -22,7 +22,7 @@ from comity.attestation.state_machines.pooling import (
     explain_why_inactive,
     get_current_pool_tables,
 )
-from comity.node.agents.runners import POOL, RunnerManager
+from comity.node.agents.runners import POOL_RUNNER_NAME, RunnerManager
 from comity.node.client.pool_schemas import OfferChangeRequest, OfferRequest, OwnOffer
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.runner_pipe import CheckOfferJob, JobResult, RecordResponseJob, SiteResponseJob
@@ -40,15 +40,15 @@ from comity.node.pooling.listings import describe_job_failure
 from comity.node.pooling.site_responses import ResponseStatus
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.frames import SiteQueryFrame, SiteResponseFrame
-from comity.protocol.pooling.records import ANSWERS, QUESTION_S_MAX, PooledQuery
+from comity.protocol.pooling.records import QUERY_OPEN_S_MAX, SITE_RESPONSES, PooledQuery
 
-REPLY_S: Final = 2.0
+REPLY_TIMEOUT_S: Final = 2.0
 """After this time the asker hears that the site is working, and asks again."""
-FRESH_S: Final = 5.0
+RESULT_TTL_S: Final = 5.0
 """The outcome of work serves a request so long. An asker that comes later starts the work again."""
-LOOK_EVERY_S: Final = 60.0
+POLL_INTERVAL_S: Final = 60.0
 """Time between two looks at the offered data, and at the answers whose steps are deferred."""
-READ_TOGETHER: Final = 200
+READ_BATCH_SIZE: Final = 200
 """Questions that are read in one turn of the thread that votes."""
 TRIES_MAX: Final = 2
 """Versions that one request makes. A rule or a list may change during the first."""
@@ -59,7 +59,7 @@ log = structlog.get_logger("comity.node")
 @dataclass(slots=True)
 class _ResponseTask:
     done: trio.Event = field(default_factory=trio.Event)
-    standing: ResponseStatus = field(default_factory=lambda: ResponseStatus("declined"))
+    status: ResponseStatus = field(default_factory=lambda: ResponseStatus("declined"))
 
 
 class Site:
@@ -71,77 +71,82 @@ class Site:
 
     def __init__(self, runners: RunnerManager, nursery: trio.Nursery) -> None:
         self._runners, self._nursery, self.home = runners, nursery, runners.home
-        self._turn = trio.Lock()
-        self._work: dict[bytes, _ResponseTask] = {}
+        self._lock = trio.Lock()
+        self._tasks: dict[bytes, _ResponseTask] = {}
         self._stamps: dict[bytes, str] = {}
         self.failures: dict[bytes, ResponseStatus] = {}
 
     # Offers
 
-    async def create_offer(self, service: CoalitionService, form: OfferRequest) -> OwnOffer:
+    async def create_offer(self, service: CoalitionService, request: OfferRequest) -> OwnOffer:
         """Sign an offer if its table fits the terms. Raises: Refused: `offer_refused`, with all that does not fit."""
         core = service.core
-        async with self._turn:
-            form = await service.call(
+        async with self._lock:
+            request = await service.call(
                 lambda: offers.normalize_offer_columns(
-                    form, get_current_pool_tables(core.holdings)[form.table]
+                    request, get_current_pool_tables(core.record_set)[request.table]
                 )
             )
-            body, is_new = await service.call(offers.draft_offer, core, self.home, form)
-            data = await service.call(offers.resolve_offered_data, core, self.home, form, body)
+            body, is_new = await service.call(offers.draft_offer, core, self.home, request)
+            data = await service.call(offers.resolve_offered_data, core, self.home, request, body)
             try:
-                done = await self._runners.run_job(
-                    POOL, CheckOfferJob(data, body.least_group, new_memory=is_new, new_cut=form.cut)
+                result = await self._runners.run_job(
+                    POOL_RUNNER_NAME,
+                    CheckOfferJob(data, body.least_group, new_memory=is_new, new_cut=request.cut),
                 )
-                if done.code or done.misfits:
-                    reasons = done.misfits or [describe_job_failure(done)]
+                if result.code or result.misfits:
+                    reasons = result.misfits or [describe_job_failure(result)]
                     raise offers.build_offer_refusal(
-                        "\n".join(["The table was not offered.", *reasons, *done.assumptions])
+                        "\n".join(["The table was not offered.", *reasons, *result.assumptions])
                     )
             except BaseException:
                 if is_new:
                     with trio.CancelScope(shield=True):
                         await trio.Path(data.memory).unlink(missing_ok=True)
                 raise
-            offer = await service.call(offers.publish_offer, core, self.home, form, body)
+            offer = await service.call(offers.publish_offer, core, self.home, request, body)
         self._stamps[offer.id] = data.stamp
-        return await service.call(listings.describe_own_offer, core, self.home, offer, done)
+        return await service.call(listings.describe_own_offer, core, self.home, offer, result)
 
-    async def update_offer(self, service: CoalitionService, form: OfferChangeRequest) -> OwnOffer:
+    async def update_offer(self, service: CoalitionService, request: OfferChangeRequest) -> OwnOffer:
         """Withdraw an offer, or accept the loss of its memory. Raises: Refused: `offer_refused`."""
         core = service.core
-        offer = await service.call(offers.find_own_offer, core, form.table)
+        offer = await service.call(offers.find_own_offer, core, request.table)
         if offer is None:
             raise offers.build_offer_refusal(
-                f"Your organization does not offer {form.table}.", "To list your offers, run `comity offer`."
+                f"Your organization does not offer {request.table}.",
+                "To list your offers, run `comity offer`.",
             )
-        if form.change == "withdraw":
-            await service.call(offers.withdraw_offer, core, form.table)
-            self._runners.stop_idle_runner(POOL)
+        if request.change == "withdraw":
+            await service.call(offers.withdraw_offer, core, request.table)
+            self._runners.stop_idle_runner(POOL_RUNNER_NAME)
             return await service.call(listings.describe_own_offer, core, self.home, offer, JobResult())
-        async with self._turn:
-            done = await self.check_offered_table(service, offer)
-            if not done.lacks_memory:
+        async with self._lock:
+            result = await self.check_offered_table(service, offer)
+            if not result.lacks_memory:
                 raise offers.build_offer_refusal(
-                    describe_job_failure(done)
-                    or f"The response history for {form.table} is intact, so there is no loss to accept."
+                    describe_job_failure(result)
+                    or f"The response history for {request.table} is intact, so there is no loss to accept."
                     " Use --accept-loss only if the history is lost, is full, or no longer matches the table."
                 )
-            own_form = (await service.call(offers.resolve_data_for_offer, core, self.home, offer)).form
-            cut = await service.call(core.clock.now) if own_form.cut else 0
+            offer_request = (await service.call(offers.resolve_data_for_offer, core, self.home, offer)).form
+            cut = await service.call(core.clock.now) if offer_request.cut else 0
             body = msgspec.structs.replace(offer.body, forgets=True, cut=cut)
-            data = await service.call(offers.resolve_offered_data, core, self.home, own_form, body)
+            data = await service.call(offers.resolve_offered_data, core, self.home, offer_request, body)
             # The record comes first: no memory begins anew without it.
-            offer = await service.call(offers.publish_offer, core, self.home, own_form, body)
+            offer = await service.call(offers.publish_offer, core, self.home, offer_request, body)
             try:
-                done = await self._runners.run_job(
-                    POOL, CheckOfferJob(data, body.least_group, new_memory=True, new_cut=own_form.cut)
+                result = await self._runners.run_job(
+                    POOL_RUNNER_NAME,
+                    CheckOfferJob(data, body.least_group, new_memory=True, new_cut=offer_request.cut),
                 )
-                recalls = await service.call(
+                replay_jobs = await service.call(
                     site_responses.build_history_replay_jobs, core, self.home, body.memory
                 )
-                for recall in recalls:
-                    if failure := describe_job_failure(await self._runners.run_job(POOL, recall)):
+                for replay_job in replay_jobs:
+                    if failure := describe_job_failure(
+                        await self._runners.run_job(POOL_RUNNER_NAME, replay_job)
+                    ):
                         raise offers.build_offer_refusal(
                             f"The response history could not be reset: {failure}"
                         )
@@ -149,16 +154,16 @@ class Site:
                 with trio.CancelScope(shield=True):
                     await trio.Path(data.memory).unlink(missing_ok=True)
                 raise
-        return await service.call(listings.describe_own_offer, core, self.home, offer, done)
+        return await service.call(listings.describe_own_offer, core, self.home, offer, result)
 
     async def check_offered_table(self, service: CoalitionService, offer: OfferRecord) -> JobResult:
         """Compare the offered table, as it is now, with the terms."""
         core = service.core
-        if ended := await service.call(explain_why_inactive, core.holdings, offer, core.clock.now()):
-            return JobResult("offer_refused", f"Offer the table again, because {ended}.")
+        if end_reason := await service.call(explain_why_inactive, core.record_set, offer, core.clock.now()):
+            return JobResult("offer_refused", f"Offer the table again, because {end_reason}.")
         try:
             data = await service.call(offers.resolve_data_for_offer, core, self.home, offer)
-            return await self._runners.run_job(POOL, CheckOfferJob(data, offer.body.least_group))
+            return await self._runners.run_job(POOL_RUNNER_NAME, CheckOfferJob(data, offer.body.least_group))
         except RequestRefusedError as refusal:
             return JobResult(refusal.code, refusal.message, private=refusal.hint)
 
@@ -169,156 +174,154 @@ class Site:
     ) -> SiteResponseFrame:
         """Reply to a member that asks for an answer. Only the asker gets it."""
         core = service.core
-        question = await service.call(lambda: core.holdings.get(request.question, PooledQuery))
-        if question is None or question.member != member:
+        query = await service.call(lambda: core.record_set.get(request.question, PooledQuery))
+        if query is None or query.member != member:
             return SiteResponseFrame(
                 "declined", "the site has no record of this query from your organization"
             )
         try:
             if request.again:
-                standing = await service.call(site_responses.get_response_status, core, self.home, question)
-                is_remembered = standing.state == "left"
+                status = await service.call(site_responses.get_response_status, core, self.home, query)
+                is_in_history = status.state == "left"
             else:
-                if (worked := await self._wait_for_response(service, question, request.pooled)) is None:
+                if (task_status := await self._wait_for_response(service, query, request.pooled)) is None:
                     return SiteResponseFrame("working")
-                standing, is_remembered = worked, worked.state in ("ready", "left")
-            if standing.made is None or not is_remembered:
-                return standing.to_refusal_frame()
-            return await service.call(
-                site_responses.release_response, core, self.home, question, standing.made
-            )
+                status, is_in_history = task_status, task_status.state in ("ready", "left")
+            if status.version is None or not is_in_history:
+                return status.to_refusal_frame()
+            return await service.call(site_responses.release_response, core, self.home, query, status.version)
         except RequestRefusedError:
             return SiteResponseFrame("waits")
 
     async def _wait_for_response(
-        self, service: CoalitionService, question: QuestionRecord, pooled: bytes | None
+        self, service: CoalitionService, query: QuestionRecord, pooled: bytes | None
     ) -> ResponseStatus | None:
         """The outcome of `_advance`; None if it takes longer. The work goes on if the asker stops waiting."""
 
-        def discard_task(work: _ResponseTask) -> None:
-            if self._work.get(question.id) is work:
-                del self._work[question.id]
+        def discard_task(task: _ResponseTask) -> None:
+            if self._tasks.get(query.id) is task:
+                del self._tasks[query.id]
 
-        async def run_task(work: _ResponseTask) -> None:
+        async def run_task(task: _ResponseTask) -> None:
             async def update_status() -> None:
-                work.standing = await self._prepare_response(service, question, pooled, leaves=True)
+                task.status = await self._prepare_response(service, query, pooled, will_send=True)
 
-            await service.run_and_log_errors(question.member, update_status)
-            work.done.set()
-            await trio.sleep(FRESH_S)
-            discard_task(work)
+            await service.run_and_log_errors(query.member, update_status)
+            task.done.set()
+            await trio.sleep(RESULT_TTL_S)
+            discard_task(task)
 
-        if (work := self._work.get(question.id)) is None:
-            work = self._work[question.id] = _ResponseTask()
-            self._nursery.start_soon(run_task, work)
-        with trio.move_on_after(REPLY_S):
-            await work.done.wait()
-            discard_task(work)
-            return work.standing
+        if (task := self._tasks.get(query.id)) is None:
+            task = self._tasks[query.id] = _ResponseTask()
+            self._nursery.start_soon(run_task, task)
+        with trio.move_on_after(REPLY_TIMEOUT_S):
+            await task.done.wait()
+            discard_task(task)
+            return task.status
         return None
 
     async def _prepare_response(
-        self, service: CoalitionService, question: QuestionRecord, pooled: bytes | None, *, leaves: bool
+        self, service: CoalitionService, query: QuestionRecord, pooled: bytes | None, *, will_send: bool
     ) -> ResponseStatus:
         """Make the answer if a version is due. If it `leaves`, a `ready` answer is checked again, and remembered."""
-        async with self._turn:
+        async with self._lock:
             try:
-                standing = await self._compute_until_settled(service, question, pooled, leaves=leaves)
+                status = await self._compute_until_settled(service, query, pooled, will_send=will_send)
             except (RequestRefusedError, ConfigError) as exc:
-                standing = ResponseStatus(
+                status = ResponseStatus(
                     "waits", ": ".join(filter(None, (str(exc), getattr(exc, "hint", ""))))
                 )
-        before = self.failures.pop(question.id, None)
-        if standing.made is None:
-            self.failures[question.id] = standing
-            if standing != before:
+        previous_failure = self.failures.pop(query.id, None)
+        if status.version is None:
+            self.failures[query.id] = status
+            if status != previous_failure:
                 # The reason may quote values of the table.
-                log.warning("question_unanswered", question=question.id.hex(), state=standing.state)
-        return standing
+                log.warning("question_unanswered", question=query.id.hex(), state=status.state)
+        return status
 
     async def _compute_until_settled(
-        self, service: CoalitionService, question: QuestionRecord, pooled: bytes | None, *, leaves: bool
+        self, service: CoalitionService, query: QuestionRecord, pooled: bytes | None, *, will_send: bool
     ) -> ResponseStatus:
         core, conflicts, tries = service.core, False, 0
         while True:
-            move = await service.call(
-                site_responses.plan_response, core, self.home, question, pooled, conflicts=conflicts
+            plan = await service.call(
+                site_responses.plan_response, core, self.home, query, pooled, conflicts=conflicts
             )
-            if isinstance(move, ResponseStatus):
-                if move.made is None or move.state != "ready":
-                    return move
-                if not leaves or await self._add_to_history(service, question, move.made):
-                    return move
+            if isinstance(plan, ResponseStatus):
+                if plan.version is None or plan.state != "ready":
+                    return plan
+                if not will_send or await self._add_to_history(service, query, plan.version):
+                    return plan
                 conflicts = True
                 continue
             if tries == TRIES_MAX:
-                standing = await service.call(site_responses.get_response_status, core, self.home, question)
-                return ResponseStatus("waits", standing.reason or "the table keeps changing")
-            if (failure := await self._compute_response(service, question, move)) is not None:
+                status = await service.call(site_responses.get_response_status, core, self.home, query)
+                return ResponseStatus("waits", status.reason or "the table keeps changing")
+            if (failure := await self._compute_response(service, query, plan)) is not None:
                 return failure
             conflicts, tries = False, tries + 1
 
     async def _compute_response(
-        self, service: CoalitionService, question: QuestionRecord, job: SiteResponseJob
+        self, service: CoalitionService, query: QuestionRecord, job: SiteResponseJob
     ) -> ResponseStatus | None:
         """Have the runner make a version, and keep its file. Returns why it has not."""
-        done = await self._runners.run_job(POOL, job)
-        if done.file is None:
-            if done.code == "question_refused":
-                return ResponseStatus("declined", done.message, is_public=True)
+        result = await self._runners.run_job(POOL_RUNNER_NAME, job)
+        if result.file is None:
+            if result.code == "question_refused":
+                return ResponseStatus("declined", result.message, is_public=True)
             return ResponseStatus(
-                "declined" if done.code == "offer_refused" else "waits", describe_job_failure(done)
+                "declined" if result.code == "offer_refused" else "waits", describe_job_failure(result)
             )
-        answer = await service.call(lambda: next(iter_own_query_versions(service.core, question)))
-        kept = pool_files.StoredStatistics(
-            done.file, job.data.stamp, done.lacks_memory, done.withheld, job.data.is_governed
+        response = await service.call(lambda: next(iter_own_query_versions(service.core, query)))
+        stored = pool_files.StoredStatistics(
+            result.file, job.data.stamp, result.lacks_memory, result.withheld, job.data.is_governed
         )
-        await trio.to_thread.run_sync(pool_files.save_statistics, self.home, answer.id, kept)
+        await trio.to_thread.run_sync(pool_files.save_statistics, self.home, response.id, stored)
         return None
 
     async def _add_to_history(
-        self, service: CoalitionService, question: QuestionRecord, answer: VersionRecord
+        self, service: CoalitionService, query: QuestionRecord, response: VersionRecord
     ) -> bool:
         """Check an answer against the site's memory, and add it. False if a new version is needed."""
-        offer = await service.call(offers.find_own_offer, service.core, question.body.table)
-        kept = await trio.to_thread.run_sync(pool_files.load_statistics, self.home, answer.id)
-        if offer is None or kept is None:
+        offer = await service.call(offers.find_own_offer, service.core, query.body.table)
+        stored = await trio.to_thread.run_sync(pool_files.load_statistics, self.home, response.id)
+        if offer is None or stored is None:
             return False
         data = await service.call(offers.resolve_data_for_offer, service.core, self.home, offer)
-        done = await self._runners.run_job(
-            POOL, RecordResponseJob(data, answer.body.content.digest.hex(), kept.lacks_memory)
+        result = await self._runners.run_job(
+            POOL_RUNNER_NAME, RecordResponseJob(data, response.body.content.digest.hex(), stored.lacks_memory)
         )
-        if done.code not in ("", "copy_outdated"):
-            raise offers.build_offer_refusal(describe_job_failure(done))
-        return not done.code
+        if result.code not in ("", "copy_outdated"):
+            raise offers.build_offer_refusal(describe_job_failure(result))
+        return not result.code
 
     # In the background
 
     async def run_background_tasks(self, service: CoalitionService) -> None:
         """Prepare the answers to new questions, and look at the offered data, until cancelled."""
-        core, last_place, look_at = service.core, 0, trio.current_time() + LOOK_EVERY_S
+        core, last_row, next_check_at = service.core, 0, trio.current_time() + POLL_INTERVAL_S
         while True:
             await trio.sleep(PULL_EVERY_S)
-            if not await service.call(lambda: core.holdings.state.count("offer")):
+            if not await service.call(lambda: core.record_set.state.count("offer")):
                 continue
-            if is_due := trio.current_time() >= look_at:
-                last_place, look_at = 0, trio.current_time() + LOOK_EVERY_S
+            if is_due := trio.current_time() >= next_check_at:
+                last_row, next_check_at = 0, trio.current_time() + POLL_INTERVAL_S
                 await service.run_and_log_errors("this node", partial(self._check_offered_data, service))
-            if places := await service.call(_list_open_query_rows, core, last_place):
-                last_place = places[-1]
+            if row_ids := await service.call(_list_open_query_rows, core, last_row):
+                last_row = row_ids[-1]
                 await service.run_and_log_errors(
-                    "this node", partial(self._prepare_pending_responses, service, places, retries=is_due)
+                    "this node", partial(self._prepare_pending_responses, service, row_ids, retries=is_due)
                 )
 
     async def _prepare_pending_responses(
-        self, service: CoalitionService, places: list[int], *, retries: bool
+        self, service: CoalitionService, row_ids: list[int], *, retries: bool
     ) -> None:
-        pages = _iter_unanswered_queries(service.core, places)
+        pages = _iter_unanswered_queries(service.core, row_ids)
         while (page := await service.call(lambda: next(pages, None))) is not None:
-            for question in page:
-                failure = self.failures.get(question.id)
+            for query in page:
+                failure = self.failures.get(query.id)
                 if failure is None or (retries and failure.state == "waits"):
-                    await self._prepare_response(service, question, None, leaves=False)
+                    await self._prepare_response(service, query, None, will_send=False)
 
     async def _check_offered_data(self, service: CoalitionService) -> None:
         """Warn if a new version of an offered table does not fit. Delete the figures that a withdrawal has reached."""
@@ -330,28 +333,26 @@ class Site:
                 stamp = (await service.call(offers.resolve_data_for_offer, core, self.home, offer)).stamp
             if self._stamps.get(offer.id) != stamp:
                 self._stamps[offer.id] = stamp
-                done = await self.check_offered_table(service, offer)
-                if done.code or done.misfits:
+                result = await self.check_offered_table(service, offer)
+                if result.code or result.misfits:
                     log.warning("offer_misfit", table=offer.body.table)
 
 
 def _list_open_query_rows(core: CoalitionCore, after: int) -> list[int]:
     """The places in the store of the questions that may still be open."""
-    return core.store.list_row_numbers("question", core.clock.now() - QUESTION_S_MAX, after)
+    return core.store.list_row_numbers("question", core.clock.now() - QUERY_OPEN_S_MAX, after)
 
 
-def _iter_unanswered_queries(core: CoalitionCore, places: list[int]) -> Iterator[list[QuestionRecord]]:
+def _iter_unanswered_queries(core: CoalitionCore, row_ids: list[int]) -> Iterator[list[QuestionRecord]]:
     """The questions that this site takes, and has made no version for. Other work gets its turn between the pages."""
     if core.is_disk_reverted or not offers.list_active_offers(core):
         return
-    newest_first = reversed(places)
-    while some_places := list(islice(newest_first, READ_TOGETHER)):
-        page = core.holdings.get_all(
-            (row.id for row in core.store.get_by_row_numbers(some_places)), PooledQuery
-        )
+    newest_first = reversed(row_ids)
+    while batch := list(islice(newest_first, READ_BATCH_SIZE)):
+        page = core.record_set.get_all((row.id for row in core.store.get_by_row_numbers(batch)), PooledQuery)
         unanswered = (
-            question
-            for question in page
-            if not core.store.list_heads(get_own_query_asset_id(core, question, ANSWERS), "")
+            query
+            for query in page
+            if not core.store.list_heads(get_own_query_asset_id(core, query, SITE_RESPONSES), "")
         )
-        yield [question for question in unanswered if not explain_query_declined(core, question)]
+        yield [query for query in unanswered if not explain_query_declined(core, query)]

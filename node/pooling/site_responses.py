@@ -42,9 +42,9 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.pooling import offers
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.exchange.frames import SiteResponseFrame
-from comity.protocol.pooling.records import ANSWERS, QUESTION_S_MAX
+from comity.protocol.pooling.records import QUERY_OPEN_S_MAX, SITE_RESPONSES
 
-RECALLED_MAX: Final = 500
+REPLAYED_QUERIES_MAX: Final = 500
 """The newest questions about a table that a new memory begins with."""
 
 
@@ -55,7 +55,7 @@ class ResponseStatus:
     state: Literal["unanswered", "waits", "declined", "ready", "left"]
     reason: str = ""
     is_public: bool = False
-    made: VersionRecord | None = None
+    version: VersionRecord | None = None
 
     def to_refusal_frame(self) -> SiteResponseFrame:
         """The reply to an asker that gets no answer."""
@@ -63,40 +63,35 @@ class ResponseStatus:
         return SiteResponseFrame(state, self.reason[:255] if self.is_public else "")
 
 
-def get_response_status(core: CoalitionCore, home: NodeDirectory, question: QuestionRecord) -> ResponseStatus:
+def get_response_status(core: CoalitionCore, home: NodeDirectory, query: QuestionRecord) -> ResponseStatus:
     """The state of the newest version of the answer. It is `unanswered` if a new version could help."""
-    answer = next(iter_own_query_versions(core, question), None)
-    if reason := explain_query_declined(core, question):
-        return ResponseStatus("declined", reason, is_public=True, made=answer)
-    if answer is None:
+    response = next(iter_own_query_versions(core, query), None)
+    if reason := explain_query_declined(core, query):
+        return ResponseStatus("declined", reason, is_public=True, version=response)
+    if response is None:
         return ResponseStatus("unanswered")
-    answered = find_originating_query(core.holdings, answer)
-    if answered is not None and answered.id != question.id:
+    answered_query = find_originating_query(core.record_set, response)
+    if answered_query is not None and answered_query.id != query.id:
         return ResponseStatus("declined", "another query has the same short ID", is_public=True)
-    kept = pool_files.load_statistics(home, answer.id)
-    unmet = list(iter_unmet_conditions(build_copy_request(core, answer, question.member)))
+    stored = pool_files.load_statistics(home, response.id)
+    unmet = list(iter_unmet_conditions(build_copy_request(core, response, query.member)))
     for condition in unmet:
         if condition.cause.code in ("copy_declined", "copy_not_released"):
-            return ResponseStatus("declined", describe_unmet_condition(condition), made=answer)
+            return ResponseStatus("declined", describe_unmet_condition(condition), version=response)
     for condition in unmet:
         if condition.remedy is Remedy.NEW_VERSION:
-            return ResponseStatus("unanswered", describe_unmet_condition(condition), made=answer)
-    if kept is None or kept.file.digest != answer.body.content.digest:
-        return ResponseStatus("unanswered", "the response file is missing", made=answer)
+            return ResponseStatus("unanswered", describe_unmet_condition(condition), version=response)
+    if stored is None or stored.file.digest != response.body.content.digest:
+        return ResponseStatus("unanswered", "the response file is missing", version=response)
     if unmet:
         return ResponseStatus(
-            "waits", format_clause(describe_unmet_condition(unmet[0]), unmet[0].hint), made=answer
+            "waits", format_clause(describe_unmet_condition(unmet[0]), unmet[0].hint), version=response
         )
-    return ResponseStatus("left" if is_copied(core, answer, question.member) else "ready", made=answer)
+    return ResponseStatus("left" if is_copied(core, response, query.member) else "ready", version=response)
 
 
 def plan_response(
-    core: CoalitionCore,
-    home: NodeDirectory,
-    question: QuestionRecord,
-    pooled: bytes | None,
-    *,
-    conflicts: bool,
+    core: CoalitionCore, home: NodeDirectory, query: QuestionRecord, pooled: bytes | None, *, conflicts: bool
 ) -> ResponseStatus | SiteResponseJob:
     """The job for a new version of the answer if one is due, or else the state of the answer.
 
@@ -109,54 +104,51 @@ def plan_response(
     Raises:
         Refused: the offered data cannot be read.
     """
-    standing, offer = (
-        get_response_status(core, home, question),
-        offers.find_own_offer(core, question.body.table),
-    )
-    if standing.state == "declined" or offer is None:
-        return standing
-    if (answer := standing.made) is None:
-        return _check_daily_limit(core, question, offer) or _build_response_job(
-            core, home, question, offer, None
-        )
-    job = _build_response_job(core, home, question, offer, answer)
-    if standing.state == "unanswered":
+    status, offer = get_response_status(core, home, query), offers.find_own_offer(core, query.body.table)
+    if status.state == "declined" or offer is None:
+        return status
+    if (response := status.version) is None:
+        return _check_daily_limit(core, query, offer) or _build_response_job(core, home, query, offer, None)
+    job = _build_response_job(core, home, query, offer, response)
+    if status.state == "unanswered":
         return job
     if conflicts or job.let_go:
         return job
-    kept = pool_files.load_statistics(home, answer.id)
-    if kept is None or kept.is_governed != job.data.is_governed:
+    stored = pool_files.load_statistics(home, response.id)
+    if stored is None or stored.is_governed != job.data.is_governed:
         return job
-    if kept.stamp != job.data.stamp:
+    if stored.stamp != job.data.stamp:
         # New data replace no answer that a person judges, until it is pooled. Otherwise sites whose tables change
         # each night could never have their answers approved at the same time.
-        is_judged = bool(build_copy_request(core, answer, question.member).results)
-        if not is_judged or pooled == answer.id:
+        needs_approval = bool(build_copy_request(core, response, query.member).results)
+        if not needs_approval or pooled == response.id:
             return job
-    if standing.state == "waits":
+    if status.state == "waits":
         # This puts the answer before the officer.
         authorize_copy(
-            core, answer.id, ReleaseRequest(answer.id.hex(), question.member, True, bool(answer.body.seal))
+            core, response.id, ReleaseRequest(response.id.hex(), query.member, True, bool(response.body.seal))
         )
-    return standing
+    return status
 
 
 def _check_daily_limit(
-    core: CoalitionCore, question: QuestionRecord, offer: OfferRecord
+    core: CoalitionCore, query: QuestionRecord, offer: OfferRecord
 ) -> ResponseStatus | None:
     """Make an asker wait who has got today's limit of answers about a table.
 
     The site counts by the time of its own records, because an asker can date a question back.
     """
     today, limit = get_start_of_day(core), offer.body.questions_per_day
-    if len(core.store.list_row_numbers("question", today - QUESTION_S_MAX, 0)) <= limit:
+    if len(core.store.list_row_numbers("question", today - QUERY_OPEN_S_MAX, 0)) <= limit:
         return None
-    asked = iter_pooled_queries(core, since=today - QUESTION_S_MAX, asker=question.member)
-    of_table = [earlier for earlier in asked if earlier.body.table == offer.body.table]
-    if len(of_table) <= limit:
+    requester_queries = iter_pooled_queries(core, since=today - QUERY_OPEN_S_MAX, requester=query.member)
+    table_queries = [earlier for earlier in requester_queries if earlier.body.table == offer.body.table]
+    if len(table_queries) <= limit:
         return None
-    answers = filter(None, (next(iter_own_query_versions(core, earlier), None) for earlier in of_table))
-    if sum(answer.header.at >= today for answer in answers) < limit:
+    responses = filter(
+        None, (next(iter_own_query_versions(core, earlier), None) for earlier in table_queries)
+    )
+    if sum(response.header.at >= today for response in responses) < limit:
         return None
     reason = f"the site's daily query limit of {limit} has been reached; try again after midnight UTC"
     return ResponseStatus("waits", reason, is_public=True)
@@ -165,28 +157,28 @@ def _check_daily_limit(
 def _build_response_job(
     core: CoalitionCore,
     home: NodeDirectory,
-    question: QuestionRecord,
+    query: QuestionRecord,
     offer: OfferRecord,
-    before: VersionRecord | None,
+    previous: VersionRecord | None,
 ) -> SiteResponseJob:
     data, let_go = offers.resolve_data_for_offer(core, home, offer), False
-    kept = pool_files.load_statistics(home, before.id) if before is not None else None
-    if before is not None and kept is not None and kept.stamp == data.stamp:
+    stored = pool_files.load_statistics(home, previous.id) if previous is not None else None
+    if previous is not None and stored is not None and stored.stamp == data.stamp:
         let_go = is_suppression_override_approved(
-            core.holdings, require_governance(core), before, core.clock.now()
+            core.record_set, require_governance(core), previous, core.clock.now()
         )
     return SiteResponseJob(
         data=data,
-        question=question.id.hex(),
+        question=query.id.hex(),
         offer=offer.id.hex(),
-        sql=question.body.sql,
-        purpose=question.body.purpose,
-        asset=get_own_query_asset_id(core, question, ANSWERS),
-        generation=1 + (before.body.generation if before is not None else 0),
+        sql=query.body.sql,
+        purpose=query.body.purpose,
+        asset=get_own_query_asset_id(core, query, SITE_RESPONSES),
+        generation=1 + (previous.body.generation if previous is not None else 0),
         least_group=offer.body.least_group,
-        needs_approval=bool(list_required_approvals(core.holdings, offer)),
+        needs_approval=bool(list_required_approvals(core.record_set, offer)),
         let_go=let_go,
-        is_fifth_edition=core.holdings.edition < Edition.SIXTH,
+        is_fifth_edition=core.record_set.edition < Edition.SIXTH,
     )
 
 
@@ -196,7 +188,7 @@ def build_history_replay_jobs(
     """The jobs that fill a new memory: one for each offer in force that uses it, in any coalition."""
     jobs: list[RebuildHistoryJob] = []
     for coalition in core.coalitions:
-        for table in get_current_pool_tables(coalition.holdings):
+        for table in get_current_pool_tables(coalition.record_set):
             offer = offers.find_own_offer(coalition, table)
             if offer is not None and offer.body.memory == memory:
                 data = offers.resolve_data_for_offer(coalition, home, offer)
@@ -208,40 +200,40 @@ def build_history_replay_jobs(
 
 def _list_answered_queries(core: CoalitionCore, table: str) -> list[str]:
     """The questions about a table to which an answer has left, the oldest first."""
-    of_table = (question for question in iter_pooled_queries(core) if question.body.table == table)
-    answered = (question.body.sql for question in of_table if list_sent_responses(core, question))
-    return list(dict.fromkeys(reversed(list(islice(answered, RECALLED_MAX)))))
+    table_queries = (query for query in iter_pooled_queries(core) if query.body.table == table)
+    answered_sql = (query.body.sql for query in table_queries if list_sent_responses(core, query))
+    return list(dict.fromkeys(reversed(list(islice(answered_sql, REPLAYED_QUERIES_MAX)))))
 
 
-def list_sent_responses(core: CoalitionCore, question: QuestionRecord) -> list[VersionRecord]:
+def list_sent_responses(core: CoalitionCore, query: QuestionRecord) -> list[VersionRecord]:
     """The versions of the answer that the asker has got, the newest first."""
     return [
-        answer
-        for answer in iter_own_query_versions(core, question)
-        if is_copied(core, answer, question.member)
+        response
+        for response in iter_own_query_versions(core, query)
+        if is_copied(core, response, query.member)
     ]
 
 
 def release_response(
-    core: CoalitionCore, home: NodeDirectory, question: QuestionRecord, answer: VersionRecord
+    core: CoalitionCore, home: NodeDirectory, query: QuestionRecord, response: VersionRecord
 ) -> SiteResponseFrame:
     """Clear an answer for its asker now, and record the copy. The site's memory has its figures already."""
-    kept = pool_files.load_statistics(home, answer.id)
-    if kept is None:
+    stored = pool_files.load_statistics(home, response.id)
+    if stored is None:
         return SiteResponseFrame("waits")
-    leave = authorize_copy(
-        core, answer.id, ReleaseRequest(answer.id.hex(), question.member, True, kept.file.is_sealed)
+    release = authorize_copy(
+        core, response.id, ReleaseRequest(response.id.hex(), query.member, True, stored.file.is_sealed)
     )
-    if not leave.allowed:
+    if not release.allowed:
         return SiteResponseFrame("waits")
-    return SiteResponseFrame("answered", sidecar=base64.b64decode(leave.sidecar), file=kept.file)
+    return SiteResponseFrame("answered", sidecar=base64.b64decode(release.sidecar), file=stored.file)
 
 
 def delete_out_of_date_results(core: CoalitionCore, home: NodeDirectory) -> None:
     if not get_last_withdrawal_time(core):
         return
     for version, path in pool_files.list_statistics_files(home).items():
-        if core.holdings.list_adverse_records({version}) and is_version_out_of_date(
-            core.holdings, version, core.clock.now()
+        if core.record_set.list_adverse_records({version}) and is_version_out_of_date(
+            core.record_set, version, core.clock.now()
         ):
             path.unlink(missing_ok=True)

@@ -23,7 +23,7 @@ from comity.node.client.governance_responses import RevocationEntry
 from comity.node.clock import DAY_S
 from comity.node.node_dir.keystore import load_signing_identity
 from comity.node.node_dir.signing_devices import KeyReference
-from comity.node.signing.context import BEFORE_S, SigningContext, decode_credential_body, now
+from comity.node.signing.context import CLOCK_SKEW_S, SigningContext, decode_credential_body, now
 from comity.node.signing.credentials import (
     build_credential_patterns,
     generate_sequence_number,
@@ -38,7 +38,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import get_member_id, is_pattern_within
 from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 
-USABLE: Final = ("in force", "replaced", "not yet")
+USABLE_STATES: Final = ("in force", "replaced", "not yet")
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,45 +58,45 @@ class DelegationLimits:
 class AgentController:
     """The one who is in charge of agents: a delegator with an own key, or else the organization."""
 
-    hand: SigningContext
+    signing: SigningContext
     key: Path | None
     organization_key: KeyReference | None
 
     @cached_property
     def _organization(self) -> SigningIdentity:
-        return self.hand.load_organization_identity(self.organization_key, None)
+        return self.signing.load_organization_identity(self.organization_key, None)
 
     @cached_property
     def _delegator(self) -> SigningIdentity | None:
         if self.key is None:
             return None
         return load_signing_identity(
-            self.key, self.hand.read_config().member, passphrase=self.hand.passphrase
+            self.key, self.signing.read_config().member, passphrase=self.signing.passphrase
         )
 
     def _get_coalition_signing(self, row: AgentCredential) -> SigningContext:
-        return self.hand.with_coalition(bytes.fromhex(row["coalition"]))
+        return self.signing.with_coalition(bytes.fromhex(row["coalition"]))
 
     def find_suspending_identity(self, row: AgentCredential) -> SigningIdentity | None:
         """The author that may suspend a credential. None if the delegator's key is not above it."""
-        coalition, above = bytes.fromhex(row["coalition"]), row["under"]
+        coalition, parent_id = bytes.fromhex(row["coalition"]), row["under"]
         if self._delegator is None:
             return replace(self._organization, coalition=coalition)
-        while above:
-            link = self._get_coalition_signing(row).load_credential(above)
+        while parent_id:
+            link = self._get_coalition_signing(row).load_credential(parent_id)
             if decode_credential_body(link).key == self._delegator.signer.public_key:
                 return replace(self._delegator, authority=link.id, coalition=coalition)
-            above = (link.header.authority or b"").hex()
+            parent_id = (link.header.authority or b"").hex()
         return None
 
     def _require_suspending_identity(self, row: AgentCredential) -> SigningIdentity:
-        author = self.find_suspending_identity(row)
-        if author is None:
+        identity = self.find_suspending_identity(row)
+        if identity is None:
             raise ConfigError(
                 f"The credential for {row['subject']} in {row['coalition_name']} was not delegated by"
                 f" {self.key}. Omit --key to sign with the organization key instead."
             )
-        return author
+        return identity
 
     def sign_suspension(
         self, row: AgentCredential, until: int = 0, reason: str = "suspended"
@@ -118,31 +118,33 @@ class AgentController:
         )
 
     def sign_replacement_credentials(
-        self, rows: Sequence[AgentCredential], wish: DelegationLimits
+        self, rows: Sequence[AgentCredential], limits: DelegationLimits
     ) -> list[SignedRecord]:
         """Sign credentials that continue some, as narrow as wished. A credential of which nothing is left is revoked.
 
         Raises:
             ConfigError: the wish goes beyond the delegation, or the key is not that of the delegator.
         """
-        before = [self._get_coalition_signing(row).load_credential(row["credential"]) for row in rows]
-        wish = self._validate_limits(wish, rows)
+        old_credentials = [
+            self._get_coalition_signing(row).load_credential(row["credential"]) for row in rows
+        ]
+        limits = self._validate_limits(limits, rows)
         signed: list[SignedRecord] = []
-        for row, old in zip(rows, before, strict=True):
-            same = msgspec.structs.replace(decode_credential_body(old), salt=NO_SALT, previous=old.id)
+        for row, old in zip(rows, old_credentials, strict=True):
+            unchanged = msgspec.structs.replace(decode_credential_body(old), salt=NO_SALT, previous=old.id)
             body = _narrow_credential(
                 row,
-                same,
-                wish,
+                unchanged,
+                limits,
                 self._get_coalition_signing(row).read_disclosable_domains(),
                 partial(self._may_reveal_pattern, row),
             )
             if body is None:
                 signed.append(sign_record_revocation(self._require_suspending_identity(row), old, "narrowed"))
                 continue
-            author, body = self._resolve_issuer(row, body)
+            identity, body = self._resolve_issuer(row, body)
             signed.append(
-                author.create_record(
+                identity.create_record(
                     "credential", body, now(), name=body.subject, number=generate_sequence_number()
                 )
             )
@@ -152,15 +154,15 @@ class AgentController:
             )
         return signed
 
-    def _validate_limits(self, wish: DelegationLimits, rows: Sequence[AgentCredential]) -> DelegationLimits:
+    def _validate_limits(self, limits: DelegationLimits, rows: Sequence[AgentCredential]) -> DelegationLimits:
         """The wish with whole patterns. Refuses a pattern, purpose or limit that none of the credentials allows."""
-        member, domains = rows[0]["member"], self.hand.read_member_domains()
+        member, domains = rows[0]["member"], self.signing.read_member_domains()
         reads = [
             qualify_asset_pattern(text, member=member, domains=domains, of_everybody=True)
-            for text in wish.reads
+            for text in limits.reads
         ]
-        assets = [qualify_asset_pattern(text, member=member, domains=domains) for text in wish.assets]
-        beyond = [
+        assets = [qualify_asset_pattern(text, member=member, domains=domains) for text in limits.assets]
+        excessive = [
             *(
                 f"--read {path}"
                 for path in reads
@@ -173,115 +175,126 @@ class AgentController:
             ),
             *(
                 f"--purpose {p}"
-                for p in wish.purposes
+                for p in limits.purposes
                 if all(p not in (row["purposes"] or [p]) for row in rows)
             ),
         ]
-        if all(0 < row["requests_max"] < wish.requests_max for row in rows):
-            beyond.append("--requests-per-day")
-        if all(0 < row["rows_max"] < wish.rows_max for row in rows):
-            beyond.append("--max-rows")
-        if beyond:
+        if all(0 < row["requests_max"] < limits.requests_max for row in rows):
+            excessive.append("--requests-per-day")
+        if all(0 < row["rows_max"] < limits.rows_max for row in rows):
+            excessive.append("--max-rows")
+        if excessive:
             raise ConfigError(
-                f"These options exceed the current permissions of {rows[0]['subject']}: {', '.join(beyond)}."
+                f"These options exceed the current permissions of {rows[0]['subject']}: {', '.join(excessive)}."
                 " To grant more permissions, use `comity credential issue`."
             )
-        return replace(wish, reads=reads, assets=assets)
+        return replace(limits, reads=reads, assets=assets)
 
     def _may_reveal_pattern(self, row: AgentCredential, pattern: str) -> bool:
         """Whether a credential may name some assets for reading. Partners learn no names of internal assets by it."""
-        hand = self._get_coalition_signing(row)
+        signing = self._get_coalition_signing(row)
         known = (
-            load_known_names(hand)
-            if hand.home.has_multiple_coalitions and pattern not in row["reads"]
+            load_known_names(signing)
+            if signing.home.has_multiple_coalitions and pattern not in row["reads"]
             else None
         )
         if known is None or len(known.domains) == 1 or not known.list_asset_warnings([pattern]):
             return True
         try:
-            return bool(hand.create_reader_client().get_lineage(pattern))
+            return bool(signing.create_reader_client().get_lineage(pattern))
         except NotFoundError:
             return False
 
     def _resolve_issuer(self, row: AgentCredential, body: Credential) -> tuple[SigningIdentity, Credential]:
         """The author of a credential that continues another, and the body within the time of that author."""
-        coalition, hand = bytes.fromhex(row["coalition"]), self._get_coalition_signing(row)
+        coalition, signing = bytes.fromhex(row["coalition"]), self._get_coalition_signing(row)
         if not row["under"]:
             return replace(self._organization, coalition=coalition), body
-        delegator = decode_credential_body(hand.load_credential(row["under"]))
+        delegator = decode_credential_body(signing.load_credential(row["under"]))
         if self._delegator is None or self._delegator.signer.public_key != delegator.key:
             raise ConfigError(
                 f"{delegator.subject} delegated the credential for {row['subject']} and must also sign this"
                 " change. Pass the delegator's key with --key. If you only need to suspend the agent,"
                 " `comity agent suspend` also accepts the organization key."
             )
-        for credential in hand.create_reader_client().list_credentials():
-            if credential["state"] in USABLE[:2] and credential["key"]["value"] == delegator.key.value.hex():
-                above = hand.load_credential(credential["credential"])
-                begins = max(body.not_before, credential["not_before"])
-                ends = min(body.not_after, credential["not_after"])
-                within = msgspec.structs.replace(body, not_before=begins, not_after=ends)
+        for credential in signing.create_reader_client().list_credentials():
+            if (
+                credential["state"] in USABLE_STATES[:2]
+                and credential["key"]["value"] == delegator.key.value.hex()
+            ):
+                parent = signing.load_credential(credential["credential"])
+                not_before = max(body.not_before, credential["not_before"])
+                not_after = min(body.not_after, credential["not_after"])
+                clamped = msgspec.structs.replace(body, not_before=not_before, not_after=not_after)
                 if credential["subject"] != delegator.subject:
                     continue
-                if find_widened_field(within, decode_credential_body(above)) is None:
-                    return replace(self._delegator, authority=above.id, coalition=coalition), within
+                if find_widened_field(clamped, decode_credential_body(parent)) is None:
+                    return replace(self._delegator, authority=parent.id, coalition=coalition), clamped
         raise ConfigError(
             f"{delegator.subject} has no active credential that covers all of the permissions that"
             f" {row['subject']} had."
         )
 
 
-def _intersect_patterns(wanted: Sequence[str], had: Sequence[str]) -> list[str]:
+def _intersect_patterns(requested: Sequence[str], current: Sequence[str]) -> list[str]:
     """The patterns of either list that lie within the other. Without wanted ones, all that there were."""
     # `*/released` meets `clinic.example/**` in `clinic.example/released`.
-    wanted = [
-        *wanted,
+    requested = [
+        *requested,
         *(
             f"{get_member_id(other)}{path[1:]}"
-            for path in wanted
-            for other in had
+            for path in requested
+            for other in current
             if path[0] == "*" != other[0]
         ),
     ]
-    within = [path for path in wanted if any(is_pattern_within(path, other) for other in had)]
-    kept = [path for path in had if not wanted or any(is_pattern_within(path, other) for other in wanted)]
-    return within + kept
+    within = [path for path in requested if any(is_pattern_within(path, other) for other in current)]
+    retained = [
+        path
+        for path in current
+        if not requested or any(is_pattern_within(path, other) for other in requested)
+    ]
+    return within + retained
 
 
 def _narrow_credential(
     row: AgentCredential,
     old: Credential,
-    wish: DelegationLimits,
+    limits: DelegationLimits,
     domains: Iterable[str],
-    may_know: Callable[[str], bool],
+    may_reveal: Callable[[str], bool],
 ) -> Credential | None:
     """The part of a credential that lies within the wish; None if no asset or no wished purpose is left."""
-    makes = [] if wish.read_only else _intersect_patterns(wish.assets, row["makes"])
-    reads = list(filter(may_know, _intersect_patterns(wish.reads, row["reads"])))
-    narrows_assets = wish.reads or wish.assets or wish.read_only
-    assets = build_credential_patterns(row["member"], reads, makes, domains) if narrows_assets else old.assets
-    purposes = (
-        sorted(set(wish.purposes) & set(old.purposes or wish.purposes)) if wish.purposes else old.purposes
+    writes = [] if limits.read_only else _intersect_patterns(limits.assets, row["makes"])
+    reads = list(filter(may_reveal, _intersect_patterns(limits.reads, row["reads"])))
+    narrows_assets = limits.reads or limits.assets or limits.read_only
+    assets = (
+        build_credential_patterns(row["member"], reads, writes, domains) if narrows_assets else old.assets
     )
-    if not assets or (wish.purposes and not purposes):
+    purposes = (
+        sorted(set(limits.purposes) & set(old.purposes or limits.purposes))
+        if limits.purposes
+        else old.purposes
+    )
+    if not assets or (limits.purposes and not purposes):
         return None
     return msgspec.structs.replace(
         old,
         assets=tuple(assets),
         purposes=tuple(purposes),
-        not_before=max(old.not_before, now() - BEFORE_S),
-        not_after=min(old.not_after, now() + wish.days * DAY_S) if wish.days else old.not_after,
-        requests_max=min(filter(None, (old.requests_max, wish.requests_max)), default=0),
-        rows_max=min(filter(None, (old.rows_max, wish.rows_max)), default=0),
+        not_before=max(old.not_before, now() - CLOCK_SKEW_S),
+        not_after=min(old.not_after, now() + limits.days * DAY_S) if limits.days else old.not_after,
+        requests_max=min(filter(None, (old.requests_max, limits.requests_max)), default=0),
+        rows_max=min(filter(None, (old.rows_max, limits.rows_max)), default=0),
     )
 
 
 def wait_for_acknowledgments(
-    hand: SigningContext, records: Sequence[SignedRecord], wait_s: int
+    signing: SigningContext, records: Sequence[SignedRecord], wait_s: int
 ) -> Iterator[RevocationEntry]:
     """Yield who has acknowledged each suspension: as soon as all members have, or after `wait_s` seconds in all."""
-    ends = time.monotonic() + wait_s
+    deadline = time.monotonic() + wait_s
     for record in records:
         yield wait_for_revocation(
-            hand.with_coalition(record.header.coalition), record, ends - time.monotonic(), by_all=True
+            signing.with_coalition(record.header.coalition), record, deadline - time.monotonic(), by_all=True
         )

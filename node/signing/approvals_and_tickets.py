@@ -15,21 +15,21 @@ from comity.node.client.json_values import to_json_value
 from comity.node.messages.escaping import is_visible
 from comity.node.messages.validation_errors import describe_validation_error
 from comity.node.signing import step_options
-from comity.node.signing.context import BEFORE_S, decode_credential_body, decode_expected_body, now
+from comity.node.signing.context import CLOCK_SKEW_S, decode_credential_body, decode_expected_body, now
 from comity.protocol import limits
 from comity.protocol.bodies.execution import Intent, LaunchTicket, Observation
 from comity.protocol.bodies.governance import Credential, Revocation
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import NAME_BYTES_MAX
 from comity.protocol.serialization.envelope import SignedRecord
-from comity.protocol.serialization.identifiers import SHOWN, is_pattern_within, matches_pattern
+from comity.protocol.serialization.identifiers import PRINTABLE_PATTERN, is_pattern_within, matches_pattern
 from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 
 if TYPE_CHECKING:
     from comity.node.client.responses import IntentDetails
 
 # Programs for earlier releases import these names from here.
-NO_CODE: Final = step_options.NO_CODE
+NO_CODE: Final = step_options.EMPTY_CODE_DIGEST
 RECORD_BYTES_MAX: Final = limits.RECORD_BYTES_MAX
 STEP_BYTES_MAX: Final = step_options.STEP_BYTES_MAX
 StepWords = step_options.StepOptions
@@ -84,43 +84,43 @@ def build_intent_for_display(
 def list_approval_warnings(shown: IntentDetails, credential: SignedRecord) -> list[str]:
     """Notes for the approver before signing. Each gives a reason why the approval might change nothing."""
     body = decode_credential_body(credential)
-    notes: list[str] = []
+    warnings: list[str] = []
     if shown["standing"] in ("permitted", "refused", "expired", "withdrawn"):
-        notes.append(
+        warnings.append(
             f"This request's status is {shown['standing']}, so an approval has no effect unless the request"
             " is submitted again."
         )
     if shown.get("outdated"):
-        notes.append(
+        warnings.append(
             "One of the inputs has a newer version. Approving this request doesn't cover the newer version."
         )
     if now() >= shown["body"]["expires"]:
-        notes.append("This request is no longer open, so an approval has no effect.")
+        warnings.append("This request is no longer open, so an approval has no effect.")
     if "approve" not in body.actions:
-        notes.append(
+        warnings.append(
             f"The credential for {body.subject} doesn't allow approvals, so this approval will be ignored."
             " Issue a credential with --action approve."
         )
     assets = [group["asset"] for group in shown["body"]["classes"]]
-    missed = [
+    uncovered = [
         asset for asset in assets if not any(matches_pattern(pattern, asset) for pattern in body.assets)
     ]
-    if missed:
-        notes.append(
-            f"The credential for {body.subject} doesn't cover {', '.join(missed)}, so this approval will be"
+    if uncovered:
+        warnings.append(
+            f"The credential for {body.subject} doesn't cover {', '.join(uncovered)}, so this approval will be"
             " ignored for those assets. Issue a credential that includes them with --asset."
         )
     if body.purposes and shown["purpose"] not in body.purposes:
-        notes.append(
+        warnings.append(
             f"The credential for {body.subject} is limited to other purposes ({', '.join(body.purposes)}),"
             " so this approval will be ignored. Issue a credential with the matching --purpose."
         )
     if now() >= body.not_after:
-        notes.append(
+        warnings.append(
             f"The credential for {body.subject} has expired, so this approval will be ignored. To renew the"
             " credential, use `comity renew`."
         )
-    return notes
+    return warnings
 
 
 def find_ticket_scope_problems(credential: Credential, words: TicketOptions, member: str) -> list[str]:
@@ -128,20 +128,25 @@ def find_ticket_scope_problems(credential: Credential, words: TicketOptions, mem
 
     Every voter refuses a step under such a ticket, so it is probably a mistake.
     """
-    has = f"the credential for {credential.subject}"
+    credential_label = f"the credential for {credential.subject}"
     problems: list[str] = []
     if "materialize" not in credential.actions:
         problems.append(
-            f"{has} allows only {', '.join(credential.actions)}, but a run requires the materialize action"
+            f"{credential_label} allows only {', '.join(credential.actions)}, but a run requires the materialize action"
         )
     if now() >= credential.not_after:
-        problems.append(f"{has} has expired")
+        problems.append(f"{credential_label} has expired")
     if words.purpose and credential.purposes and words.purpose not in credential.purposes:
-        problems.append(f"--purpose {words.purpose}: {has} is limited to {', '.join(credential.purposes)}")
+        problems.append(
+            f"--purpose {words.purpose}: {credential_label} is limited to {', '.join(credential.purposes)}"
+        )
     for text in words.assets:
-        wanted = qualify_asset_pattern(text, member=member, domains=words.domains)
-        if not any(is_pattern_within(wanted, p) or is_pattern_within(p, wanted) for p in credential.assets):
-            problems.append(f"--asset {text}: {has} covers only {', '.join(credential.assets)}")
+        requested_pattern = qualify_asset_pattern(text, member=member, domains=words.domains)
+        if not any(
+            is_pattern_within(requested_pattern, p) or is_pattern_within(p, requested_pattern)
+            for p in credential.assets
+        ):
+            problems.append(f"--asset {text}: {credential_label} covers only {', '.join(credential.assets)}")
     return problems
 
 
@@ -161,15 +166,15 @@ def sign_approval(holder: SigningIdentity, intent: SignedRecord, *, hours: int) 
     )
 
 
-def _require_intent_record(record: SignedRecord, deed: str) -> None:
+def _require_intent_record(record: SignedRecord, action: str) -> None:
     if record.header.kind != "intent":
-        raise ConfigError(f"Only an intent can be {deed}, but this record is of kind {record.header.kind}.")
+        raise ConfigError(f"Only an intent can be {action}, but this record is of kind {record.header.kind}.")
 
 
 def validate_decline_reason(reason: str) -> None:
     """Raises: ConfigError: the reason is empty, too long, not one line, or moves the cursor or turns the text."""
-    seen = any(is_visible(char) and not char.isspace() for char in reason)
-    if not seen or len(reason) > NAME_BYTES_MAX or re.match(SHOWN, reason) is None:
+    has_visible_text = any(is_visible(char) and not char.isspace() for char in reason)
+    if not has_visible_text or len(reason) > NAME_BYTES_MAX or re.match(PRINTABLE_PATTERN, reason) is None:
         raise ConfigError(
             f"The reason must be a single line of 1 to {NAME_BYTES_MAX} characters, with no invisible"
             " characters."
@@ -180,7 +185,7 @@ def sign_decline(holder: SigningIdentity, intent: SignedRecord, reason: str) -> 
     """Sign that somebody who was asked for an approval declines it. The record is bound to the body that was shown.
 
     Raises:
-        ConfigError: the record is not an intent, or `require_reason` refuses the reason, which the requester sees.
+        ConfigError: the record is not an intent, or `validate_decline_reason` refuses the reason, which the requester sees.
     """
     _require_intent_record(intent, "declined")
     validate_decline_reason(reason)
@@ -238,7 +243,7 @@ def sign_launch_ticket(holder: SigningIdentity, words: TicketOptions) -> SignedR
                 for text in words.assets
             }
         ),
-        "not_before": at - BEFORE_S,
+        "not_before": at - CLOCK_SKEW_S,
         "not_after": at + words.minutes * 60,
         "partitions": sorted(set(words.partitions)),
         "purpose": words.purpose,

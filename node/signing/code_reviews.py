@@ -65,7 +65,7 @@ if TYPE_CHECKING:
 
 PATTERNS_MAX: Final = 16
 """Names that get statements of their own. More share the pattern `**`, because an ask relies on few records."""
-_ANYBODY: Final = "checkout.invalid"
+_PLACEHOLDER_MEMBER: Final = "checkout.invalid"
 """Stands for the member if there is no node directory."""
 
 
@@ -105,9 +105,9 @@ class AssetSource:
 
     pattern: str
     digest: bytes
-    lists: list[dict[str, str]]
-    look: AssetCodeDetails
-    asked: IntentDetails | None = None
+    file_lists: list[dict[str, str]]
+    code_details: AssetCodeDetails
+    intent: IntentDetails | None = None
     coalition: str = ""
 
 
@@ -115,14 +115,14 @@ class AssetSource:
 class SigningPlan:
     """The code to sign in each coalition, with its home and its signer."""
 
-    parts: list[tuple[SigningContext, SigningIdentity, list[AssetSource]]] = field(
+    by_coalition: list[tuple[SigningContext, SigningIdentity, list[AssetSource]]] = field(
         default_factory=list[tuple[SigningContext, SigningIdentity, list[AssetSource]]]
     )
     notes: list[str] = field(default_factory=list[str])
 
     @property
     def sources(self) -> list[AssetSource]:
-        return [piece for _, _, pieces in self.parts for piece in pieces]
+        return [asset_source for _, _, asset_sources in self.by_coalition for asset_source in asset_sources]
 
 
 def build_forge_parameters(
@@ -135,21 +135,27 @@ def build_forge_parameters(
     """
     if not (authors or reviewers or revision):
         return {}
-    wrote, read = ({name.strip().casefold() for name in names} - {""} for names in (authors, reviewers))
-    if not wrote or re.fullmatch(r"[0-9a-f]{7,64}", revision) is None:
+    author_names, reviewer_names = (
+        {name.strip().casefold() for name in names} - {""} for names in (authors, reviewers)
+    )
+    if not author_names or re.fullmatch(r"[0-9a-f]{7,64}", revision) is None:
         raise ConfigError(
             "A review recorded by CI requires --forge-author NAME and --revision with a commit hash of 7 to"
             " 64 hex digits."
         )
-    if not read - wrote:
+    if not reviewer_names - author_names:
         raise ConfigError(
             "Nothing was signed. At least one --forge-reviewer must be someone other than the authors."
         )
-    return {"revision": revision, "forge_authors": len(wrote), "forge_reviewers": len(read - wrote)}
+    return {
+        "revision": revision,
+        "forge_authors": len(author_names),
+        "forge_reviewers": len(reviewer_names - author_names),
+    }
 
 
-def _has_node_directory(hand: SigningContext) -> bool:
-    return hand.is_named or hand.home.config.exists()
+def _has_node_directory(signing: SigningContext) -> bool:
+    return signing.is_named or signing.home.config.exists()
 
 
 def _is_agent_sql(intent: IntentDetails) -> bool:
@@ -157,25 +163,27 @@ def _is_agent_sql(intent: IntentDetails) -> bool:
 
 
 def _find_selected_intent(
-    hand: SigningContext, chosen: CodeSelection
+    signing: SigningContext, selection: CodeSelection
 ) -> tuple[SigningContext, IntentDetails] | None:
     """The intent that the only name stands for, with the home for its coalition. `decade` may also be an asset."""
-    names = chosen.names
+    names = selection.names
     if (
         len(names) == 1
-        and _has_node_directory(hand)
+        and _has_node_directory(signing)
         and (is_record_id(names[0]) or is_record_id_prefix(names[0]))
     ):
         if names[0].isalpha() and not any(
-            row["kind"] == "intent" for row in hand.create_reader_client().find_records_by_prefix(names[0])
+            row["kind"] == "intent" for row in signing.create_reader_client().find_records_by_prefix(names[0])
         ):
             return None
-        record = hand.load_record(names[0], "intent")
-        within = hand.with_coalition(record.header.coalition)
-        asked = build_intent_for_display(within.create_reader_client().get_intent(record.id.hex()), record)
-        if chosen.files and _is_agent_sql(asked):
-            asked["statement"] = _read_sql_statement(chosen.files[0])
-        return within, asked
+        record = signing.load_record(names[0], "intent")
+        coalition_signing = signing.with_coalition(record.header.coalition)
+        intent_details = build_intent_for_display(
+            coalition_signing.create_reader_client().get_intent(record.id.hex()), record
+        )
+        if selection.files and _is_agent_sql(intent_details):
+            intent_details["statement"] = _read_sql_statement(selection.files[0])
+        return coalition_signing, intent_details
     return None
 
 
@@ -185,12 +193,14 @@ def _read_sql_statement(file: Path) -> Any:
         fields = msgspec.json.decode(file.read_bytes())["statement"]
         statement = msgspec.convert({**fields, "salt": bytes.fromhex(fields["salt"])}, SqlStatement)
     except (OSError, ValueError, LookupError, TypeError) as exc:
-        cure = "The requesting organization can generate this file with `comity intent show INTENT --json`."
-        raise ConfigError(f"{file} can't be read or doesn't contain a SQL statement. {cure}") from exc
+        remedy = "The requesting organization can generate this file with `comity intent show INTENT --json`."
+        raise ConfigError(f"{file} can't be read or doesn't contain a SQL statement. {remedy}") from exc
     return {"salt": statement.salt.hex(), "text": statement.text}
 
 
-def _find_checkout_sources(hand: SigningContext, chosen: CodeSelection, member: str) -> list[AssetSource]:
+def _find_checkout_sources(
+    signing: SigningContext, selection: CodeSelection, member: str
+) -> list[AssetSource]:
     """The sources that a checkout has for each name.
 
     Raises:
@@ -198,12 +208,12 @@ def _find_checkout_sources(hand: SigningContext, chosen: CodeSelection, member: 
     """
     from comity.steps.evidence.sources_for_review import find_asset_sources
 
-    domains = hand.read_member_domains() if _has_node_directory(hand) else frozenset[str]()
+    domains = signing.read_member_domains() if _has_node_directory(signing) else frozenset[str]()
     patterns = [
         AssetName.from_id(
             qualify_asset_pattern("**" if name == "*" else name, member=member, domains=domains)
         )
-        for name in chosen.names
+        for name in selection.names
     ]
     writer = patterns[0].member
     if writer == "*" or any(pattern.member != writer for pattern in patterns):
@@ -213,176 +223,237 @@ def _find_checkout_sources(hand: SigningContext, chosen: CodeSelection, member: 
         )
     paths = sorted({pattern.unescaped_path for pattern in patterns})
     exact = [path for path in paths if "*" not in path]
-    pieces: list[AssetSource] = []
-    of_command = [_build_command_source(chosen)] if chosen.command else []
-    for wanted in filter(None, (exact, *([path] for path in paths if "*" in path))):
-        for source in of_command or find_asset_sources(chosen.checkout, wanted, chosen.files):
+    asset_sources: list[AssetSource] = []
+    command_sources = [_build_command_source(selection)] if selection.command else []
+    for requested_paths in filter(None, (exact, *([path] for path in paths if "*" in path))):
+        for source in command_sources or find_asset_sources(
+            selection.checkout, requested_paths, selection.files
+        ):
             # The code may give only the end of a name, or none.
-            start, digest = wanted[0].partition("*")[0] if wanted is not exact else "", source.digest
-            for name in source.assets or wanted:
+            start, digest = (
+                requested_paths[0].partition("*")[0] if requested_paths is not exact else "",
+                source.digest,
+            )
+            for name in source.assets or requested_paths:
                 asset = AssetName(writer, escape_asset_name(start + name.removeprefix(start)))
-                pattern = asset.id if wanted is exact else f"{writer}/{escape_asset_name(wanted[0])}"
-                look = {
-                    "asset": asset.to_relative_name(_ANYBODY),
+                pattern = (
+                    asset.id
+                    if requested_paths is exact
+                    else f"{writer}/{escape_asset_name(requested_paths[0])}"
+                )
+                code_details = {
+                    "asset": asset.to_relative_name(_PLACEHOLDER_MEMBER),
                     "digest": digest.hex(),
                     "files": list(source.files),
                 }
-                held_for = pattern if len(paths) <= PATTERNS_MAX else f"{writer}/**"
-                pieces.append(AssetSource(held_for, digest, source.lists, cast("AssetCodeDetails", look)))
-    return pieces
+                statement_pattern = pattern if len(paths) <= PATTERNS_MAX else f"{writer}/**"
+                asset_sources.append(
+                    AssetSource(
+                        statement_pattern, digest, source.file_lists, cast("AssetCodeDetails", code_details)
+                    )
+                )
+    return asset_sources
 
 
-def _build_command_source(chosen: CodeSelection) -> CheckoutSource:
+def _build_command_source(selection: CodeSelection) -> CheckoutSource:
     """Raises: ConfigError: the command of `comity exec` or its intent file cannot be read."""
     from comity.steps.evidence.sources_for_review import CheckoutSource
     from comity.steps.exec.command_measurement import hash_source_for_review
 
     try:
-        (file,), words = chosen.files, shlex.split(chosen.command)
+        (file,), arguments = selection.files, shlex.split(selection.command)
     except ValueError:
         raise ConfigError(
             "Pass --command exactly as you would type it in a shell, and specify the command's intent file"
             " with a single --file."
         ) from None
-    return CheckoutSource(str(file), (), hash_source_for_review(file, words), file.parent)
+    return CheckoutSource(str(file), (), hash_source_for_review(file, arguments), file.parent)
 
 
 def _fetch_code_details(
-    hand: SigningContext, pieces: Sequence[AssetSource], form: CodeRequest, *, keep: bool = False
+    signing: SigningContext, asset_sources: Sequence[AssetSource], request: CodeRequest, *, keep: bool = False
 ) -> list[AssetSource]:
     """The pieces of a checkout with the node's answers, in portions that leave the node time for other work."""
-    client = hand.create_operator_client() if keep else hand.create_reader_client()
-    coalition = hand.read_coalition_file().name if hand.home.has_multiple_coalitions else ""
-    answered: list[AssetSource] = []
-    for portion in _iter_batches(pieces):
-        lists = {tuple(files.items()): files for piece in portion for files in piece.lists}
-        places = {key: place for place, key in enumerate(lists)}
-        assets = {
-            f"{piece.look['asset']} {piece.pattern} {number}": [
-                places[tuple(files.items())] for files in piece.lists
-            ]
-            for number, piece in enumerate(portion)
+    client = signing.create_operator_client() if keep else signing.create_reader_client()
+    coalition = signing.read_coalition_file().name if signing.home.has_multiple_coalitions else ""
+    detailed: list[AssetSource] = []
+    for batch in _iter_batches(asset_sources):
+        file_lists = {
+            tuple(files.items()): files for asset_source in batch for files in asset_source.file_lists
         }
-        looks = client.get_code_details(
-            replace(form, sources=SourceManifest(list(lists.values()), assets)), keep=keep
+        indexes = {key: index for index, key in enumerate(file_lists)}
+        assets = {
+            f"{asset_source.code_details['asset']} {asset_source.pattern} {number}": [
+                indexes[tuple(files.items())] for files in asset_source.file_lists
+            ]
+            for number, asset_source in enumerate(batch)
+        }
+        responses = client.get_code_details(
+            replace(request, sources=SourceManifest(list(file_lists.values()), assets)), keep=keep
         )
-        for piece, look in zip(portion, looks, strict=True):
-            answered.append(replace(piece, look=look, coalition=coalition))
+        for asset_source, code_details in zip(batch, responses, strict=True):
+            detailed.append(replace(asset_source, code_details=code_details, coalition=coalition))
     # A checkout may have several candidates for an asset. A waiting request says which of them runs.
-    awaited = {piece.look["asset"] for piece in answered if piece.look["is_awaited"]}
-    return [piece for piece in answered if piece.look["is_awaited"] or piece.look["asset"] not in awaited]
+    awaited = {
+        asset_source.code_details["asset"]
+        for asset_source in detailed
+        if asset_source.code_details["is_awaited"]
+    }
+    return [
+        asset_source
+        for asset_source in detailed
+        if asset_source.code_details["is_awaited"] or asset_source.code_details["asset"] not in awaited
+    ]
 
 
 def _iter_batches(items: Sequence[Any]) -> Iterator[Sequence[Any]]:
     return (items[first : first + SUBJECTS_MAX] for first in range(0, len(items), SUBJECTS_MAX))
 
 
-def _fetch_intent_sources(hand: SigningContext, asked: IntentDetails, form: CodeRequest) -> list[AssetSource]:
+def _fetch_intent_sources(
+    signing: SigningContext, intent_details: IntentDetails, request: CodeRequest
+) -> list[AssetSource]:
     """The code that an intent names. Only an agent's SQL, as it is shown, gives a digest to sign."""
-    sql = asked.get("statement")
+    sql = intent_details.get("statement")
     digest = compute_sql_source_digest(SqlStatement(bytes.fromhex(sql["salt"]), sql["text"])) if sql else b""
-    looks = hand.create_reader_client().get_code_details(replace(form, intent=asked["intent"]))
+    responses = signing.create_reader_client().get_code_details(
+        replace(request, intent=intent_details["intent"])
+    )
     # An agent's table takes two requests, for its extracts and for itself. One review covers both.
-    pattern = f"{asked['member']}/**"
-    return [AssetSource(pattern, digest, [], look, asked if _is_agent_sql(asked) else None) for look in looks]
+    pattern = f"{intent_details['member']}/**"
+    return [
+        AssetSource(
+            pattern, digest, [], code_details, intent_details if _is_agent_sql(intent_details) else None
+        )
+        for code_details in responses
+    ]
 
 
-def _list_signing_contexts(hand: SigningContext) -> list[SigningContext]:
-    return [hand] if hand.asks or hand.home.undecided is None else list_coalition_contexts(hand)
+def _list_signing_contexts(signing: SigningContext) -> list[SigningContext]:
+    return (
+        [signing]
+        if signing.asks or signing.home.selection_error is None
+        else list_coalition_contexts(signing)
+    )
 
 
-def find_sources_to_show(hand: SigningContext, chosen: CodeSelection) -> list[AssetSource]:
+def find_sources_to_show(signing: SigningContext, selection: CodeSelection) -> list[AssetSource]:
     """The code that some names stand for, in each coalition that decides on it."""
-    if (named := _find_selected_intent(hand, chosen)) is not None:
-        return _fetch_intent_sources(*named, CodeRequest())
-    pieces = _find_checkout_sources(
-        hand, chosen, hand.read_config().member if _has_node_directory(hand) else _ANYBODY
+    if (selected_intent := _find_selected_intent(signing, selection)) is not None:
+        return _fetch_intent_sources(*selected_intent, CodeRequest())
+    asset_sources = _find_checkout_sources(
+        signing,
+        selection,
+        signing.read_config().member if _has_node_directory(signing) else _PLACEHOLDER_MEMBER,
     )
     with suppress(NodeUnreachableError):
-        if _has_node_directory(hand):
-            known = [
-                _fetch_code_details(within, pieces, CodeRequest()) for within in _list_signing_contexts(hand)
+        if _has_node_directory(signing):
+            sources_by_coalition = [
+                _fetch_code_details(coalition_signing, asset_sources, CodeRequest())
+                for coalition_signing in _list_signing_contexts(signing)
             ]
-            return [piece for part in known for piece in part if piece.look["is_decided_here"]] or known[0]
-    return pieces
+            return [
+                asset_source
+                for part in sources_by_coalition
+                for asset_source in part
+                if asset_source.code_details["is_decided_here"]
+            ] or sources_by_coalition[0]
+    return asset_sources
 
 
-def build_signing_plan(hand: SigningContext, chosen: CodeSelection, signing: StatementOptions) -> SigningPlan:
+def build_signing_plan(
+    signing: SigningContext, selection: CodeSelection, options: StatementOptions
+) -> SigningPlan:
     """The code to sign. With `--out` and without a node directory, nothing but the credential is checked.
 
     Raises:
         ConfigError: the statement would not count.
     """
-    is_offline = signing.out is not None and not _has_node_directory(hand)
-    held = (
-        [hand.load_credential(signing.credential)]
+    is_offline = options.out is not None and not _has_node_directory(signing)
+    credentials = (
+        [signing.load_credential(options.credential)]
         if is_offline
-        else load_credentials_for_run(hand, signing.credential)
+        else load_credentials_for_run(signing, options.credential)
     )
-    _require_eligible_credential(held[0], signing)
-    holder, plan = hand.load_holder_identity(signing.key, held[0]), SigningPlan()
-    named, hands = _find_selected_intent(hand, chosen), _list_signing_contexts(hand)
-    asked = named[1] if named is not None and _is_agent_sql(named[1]) else None
-    if named is not None and asked is not None:
-        hands, pieces = [named[0]], []
+    _require_eligible_credential(credentials[0], options)
+    holder, plan = signing.load_holder_identity(options.key, credentials[0]), SigningPlan()
+    selected_intent, contexts = _find_selected_intent(signing, selection), _list_signing_contexts(signing)
+    intent_details = (
+        selected_intent[1] if selected_intent is not None and _is_agent_sql(selected_intent[1]) else None
+    )
+    if selected_intent is not None and intent_details is not None:
+        contexts, asset_sources = [selected_intent[0]], []
     else:
-        if named is not None:
-            assets = dict.fromkeys(group["asset"] for group in named[1]["body"]["classes"])
-            chosen = replace(chosen, names=list(map(unescape_asset_names, assets)))
-        pieces = _find_checkout_sources(hand, chosen, holder.member)
+        if selected_intent is not None:
+            assets = dict.fromkeys(group["asset"] for group in selected_intent[1]["body"]["classes"])
+            selection = replace(selection, names=list(map(unescape_asset_names, assets)))
+        asset_sources = _find_checkout_sources(signing, selection, holder.member)
     if is_offline:
-        return SigningPlan([(hand, holder, pieces)])
-    refused: list[str] = []
-    for coalition_hand in hands:
-        own = next((c for c in held if c.header.coalition == coalition_hand.read_coalition_id()), None)
-        form = CodeRequest(credential=own.id.hex() if own is not None else "", claim=signing.claim)
+        return SigningPlan([(signing, holder, asset_sources)])
+    skipped: list[str] = []
+    for coalition_signing in contexts:
+        coalition_credential = next(
+            (c for c in credentials if c.header.coalition == coalition_signing.read_coalition_id()), None
+        )
+        request = CodeRequest(
+            credential=coalition_credential.id.hex() if coalition_credential is not None else "",
+            claim=options.claim,
+        )
         sources = (
-            _fetch_intent_sources(coalition_hand, asked, form)
-            if asked is not None
-            else _fetch_code_details(coalition_hand, pieces, form)
+            _fetch_intent_sources(coalition_signing, intent_details, request)
+            if intent_details is not None
+            else _fetch_code_details(coalition_signing, asset_sources, request)
         )
         # A coalition must not learn the names of assets that it has no say on.
         sources = [
-            piece
-            for piece in sources
-            if piece.look["is_decided_here"] or not hand.home.has_multiple_coalitions
+            asset_source
+            for asset_source in sources
+            if asset_source.code_details["is_decided_here"] or not signing.home.has_multiple_coalitions
         ]
-        lacks = (
+        credential_problem = (
             ""
-            if own
-            else f"the signer has no credential in coalition {coalition_hand.read_coalition_file().name}"
+            if coalition_credential
+            else f"the signer has no credential in coalition {coalition_signing.read_coalition_file().name}"
         )
         usable: list[AssetSource] = []
-        for piece in sources:
-            if why := lacks or _explain_invalid_statement(piece, held[0], signing):
-                refused.append(f"{piece.look['asset']}: {why}")
+        for asset_source in sources:
+            if problem := credential_problem or _explain_invalid_statement(
+                asset_source, credentials[0], options
+            ):
+                skipped.append(f"{asset_source.code_details['asset']}: {problem}")
             else:
-                usable.append(piece)
-        if own is not None and usable:
-            plan.parts.append((coalition_hand, switch_credential(holder, own), usable))
-    exact = {piece.pattern for piece in pieces if "*" not in piece.pattern and named is None}
-    if not plan.parts or exact - {piece.pattern for piece in plan.sources}:
-        why = "; ".join(refused[:8]) or "none of this node's coalitions govern these assets"
-        raise ConfigError(f"Nothing was signed, because the signed statement would not be valid: {why}")
-    plan.notes = [f"Skipped {reason}" for reason in refused]
+                usable.append(asset_source)
+        if coalition_credential is not None and usable:
+            plan.by_coalition.append(
+                (coalition_signing, switch_credential(holder, coalition_credential), usable)
+            )
+    exact = {
+        asset_source.pattern
+        for asset_source in asset_sources
+        if "*" not in asset_source.pattern and selected_intent is None
+    }
+    if not plan.by_coalition or exact - {asset_source.pattern for asset_source in plan.sources}:
+        problem = "; ".join(skipped[:8]) or "none of this node's coalitions govern these assets"
+        raise ConfigError(f"Nothing was signed, because the signed statement would not be valid: {problem}")
+    plan.notes = [f"Skipped {reason}" for reason in skipped]
     return plan
 
 
-def _require_eligible_credential(credential: SignedRecord, signing: StatementOptions) -> None:
+def _require_eligible_credential(credential: SignedRecord, options: StatementOptions) -> None:
     """Agents never review. Only automation states what a forge recorded, and it must. A review needs `approve`."""
     body = decode_credential_body(credential)
-    is_ci, is_review = body.subject_kind == "automation", signing.claim == REVIEWED
+    is_ci, is_review = body.subject_kind == "automation", options.claim == REVIEWED
     if is_review and body.subject_kind == "agent":
         raise ConfigError(
             f"{body.subject} is an agent, and agents can't review code. Ask a person to review it."
         )
-    if is_ci and not signing.forge:
+    if is_ci and not options.forge:
         raise ConfigError(
             f"{body.subject} has an automation credential, which can only report a review recorded by a code"
             " hosting platform. Run `comity code review` with --forge-author, --forge-reviewer, and"
             " --revision."
         )
-    if signing.forge and not is_ci:
+    if options.forge and not is_ci:
         raise ConfigError(
             f"The --forge-* options require an automation credential, but {body.subject} doesn't have one."
         )
@@ -394,127 +465,153 @@ def _require_eligible_credential(credential: SignedRecord, signing: StatementOpt
 
 
 def _explain_invalid_statement(
-    piece: AssetSource, credential: SignedRecord, signing: StatementOptions
+    asset_source: AssetSource, credential: SignedRecord, options: StatementOptions
 ) -> str:
     """The reason why a statement about a piece would not count; empty if it would."""
-    if piece.digest.hex() != piece.look["digest"] or not piece.digest:
+    if asset_source.digest.hex() != asset_source.code_details["digest"] or not asset_source.digest:
         return "the requester's node did not provide the SQL that the request refers to"
-    is_author = decode_credential_body(credential).subject in _collect_authors(piece, signing)
-    return piece.look["problem"] or ("the reviewer is listed as an author of this code" if is_author else "")
-
-
-def _collect_authors(piece: AssetSource, signing: StatementOptions) -> frozenset[str]:
-    """The authors that a review names: `--author`, and all who have signed, also if their statement has ended."""
-    rows = piece.look.get("statements", ())
-    signed = {row["by"] for row in rows if row["claim"] != REVIEWED and row["state"] != "withdrawn"}
-    members = (
-        get_member_id(name if name.startswith("spiffe://") else piece.pattern) for name in signing.authors
+    is_author = decode_credential_body(credential).subject in _collect_authors(asset_source, options)
+    return asset_source.code_details["problem"] or (
+        "the reviewer is listed as an author of this code" if is_author else ""
     )
-    named = map(qualify_subject, members, signing.authors)
-    return frozenset(signed.union(named) if signing.claim == REVIEWED else ())
+
+
+def _collect_authors(asset_source: AssetSource, options: StatementOptions) -> frozenset[str]:
+    """The authors that a review names: `--author`, and all who have signed, also if their statement has ended."""
+    rows = asset_source.code_details.get("statements", ())
+    signed_authors = {row["by"] for row in rows if row["claim"] != REVIEWED and row["state"] != "withdrawn"}
+    members = (
+        get_member_id(name if name.startswith("spiffe://") else asset_source.pattern)
+        for name in options.authors
+    )
+    listed_authors = map(qualify_subject, members, options.authors)
+    return frozenset(signed_authors.union(listed_authors) if options.claim == REVIEWED else ())
 
 
 def sign_and_deliver_statements(
-    plan: SigningPlan, signing: StatementOptions
+    plan: SigningPlan, options: StatementOptions
 ) -> tuple[list[dict[str, Any]], list[str]]:
     """Sign and deliver the statements of a plan. Returns what was done, and the reasons why it does not help.
 
     Raises:
         ConfigError: the code has too many authors, or `--out` would have to write several records.
     """
-    at, out = now(), signing.out
+    at, out = now(), options.out
     signed = [
-        (hand, record)
-        for hand, holder, pieces in plan.parts
-        for record in _sign_statement_records(holder, pieces, signing, at)
+        (signing, record)
+        for signing, holder, asset_sources in plan.by_coalition
+        for record in _sign_statement_records(holder, asset_sources, options, at)
     ]
     if out is not None and len(signed) > 1:
         raise ConfigError(
             f"This would create {len(signed)} records, but --out can write only one. Specify fewer assets."
         )
-    done: list[dict[str, Any]] = []
-    for hand, record in signed:
+    results: list[dict[str, Any]] = []
+    for signing, record in signed:
         body = decode_expected_body(record, Observation, "a statement")
         scope = {"assets": get_asset_pattern(body), "not_after": body.not_after}
-        done.append(hand.deliver(record, out, publish=out is None) | scope)
+        results.append(signing.deliver(record, out, publish=out is None) | scope)
     if out is not None:
-        return done, []
+        return results, []
     problems: list[str] = []
-    records = {row["record"] for row in done}
-    for hand, _, pieces in plan.parts:
-        for piece in _fetch_code_details(
-            hand, [piece for piece in pieces if piece.lists], CodeRequest(), keep=True
+    records = {row["record"] for row in results}
+    for signing, _, asset_sources in plan.by_coalition:
+        for asset_source in _fetch_code_details(
+            signing,
+            [asset_source for asset_source in asset_sources if asset_source.file_lists],
+            CodeRequest(),
+            keep=True,
         ):
             problems += [
-                row["why"] for row in piece.look["statements"] if row["record"] in records and row["why"]
+                row["why"]
+                for row in asset_source.code_details["statements"]
+                if row["record"] in records and row["why"]
             ]
-    return done, list(dict.fromkeys(problems))
+    return results, list(dict.fromkeys(problems))
 
 
 def _sign_statement_records(
-    holder: SigningIdentity, pieces: Sequence[AssetSource], signing: StatementOptions, at: int
+    holder: SigningIdentity, asset_sources: Sequence[AssetSource], options: StatementOptions, at: int
 ) -> Iterator[SignedRecord]:
     """A record for each pattern and each set of authors, because a review names only the authors of its code."""
     groups: dict[tuple[str, frozenset[str]], set[bytes]] = {}
-    for piece in pieces:
-        authors = _collect_authors(piece, signing)
+    for asset_source in asset_sources:
+        authors = _collect_authors(asset_source, options)
         if len(authors) > AUTHORS_MAX:
             raise ConfigError(
-                f"{piece.look['asset']} has {len(authors)} authors, but a review can list at most"
+                f"{asset_source.code_details['asset']} has {len(authors)} authors, but a review can list at most"
                 f" {AUTHORS_MAX}."
             )
-        groups.setdefault((piece.pattern, authors), set()).add(piece.digest)
-    for (pattern, named), digests in groups.items():
-        parameters = build_review_parameters(pattern, sorted(named)) | signing.forge
-        body = Observation(NO_SALT, signing.claim, not_after=at + signing.days * DAY_S, parameters=parameters)
-        for some in _iter_batches(sorted(digests)):
+        groups.setdefault((asset_source.pattern, authors), set()).add(asset_source.digest)
+    for (pattern, group_authors), digests in groups.items():
+        parameters = build_review_parameters(pattern, sorted(group_authors)) | options.forge
+        body = Observation(NO_SALT, options.claim, not_after=at + options.days * DAY_S, parameters=parameters)
+        for batch in _iter_batches(sorted(digests)):
             yield holder.create_record(
-                "observation", body, at, subject=tuple(some), outcome=OUTCOMES[signing.claim]
+                "observation", body, at, subject=tuple(batch), outcome=OUTCOMES[options.claim]
             )
 
 
 def withdraw_code_statement(
-    hand: SigningContext, named: str, key: Path, credential: str, out: Path | None
+    signing: SigningContext, file_or_id: str, key: Path, credential: str, out: Path | None
 ) -> tuple[list[dict[str, Any]], list[str]]:
     """Withdraw a statement and those that were signed with it. Also returns the key's other statements on that code.
 
     Raises:
         ConfigError: the record is no statement of this key that is left to withdraw.
     """
-    record, held = hand.load_record(named, "observation"), load_credentials_for_run(hand, credential)
+    record, credentials = (
+        signing.load_record(file_or_id, "observation"),
+        load_credentials_for_run(signing, credential),
+    )
     body, header = decode_expected_body(record, Observation, "a statement"), record.header
-    holder = hand.load_holder_identity(key, held[0])
+    holder = signing.load_holder_identity(key, credentials[0])
     if body.claim not in OUTCOMES or header.key != holder.signer.key_id:
         raise ConfigError(
-            f"{named} is not a code review or authorship record signed with this key. To list these records,"
+            f"{file_or_id} is not a code review or authorship record signed with this key. To list these records,"
             " run:",
             command="comity code list",
         )
-    digests, left = {digest.hex() for digest in header.subject}, list[str]()
+    digests, remaining_ids = {digest.hex() for digest in header.subject}, list[str]()
     signed: list[tuple[SigningContext, SignedRecord, Sequence[str]]] = []
-    for coalition_hand in _list_signing_contexts(hand):
-        rows = coalition_hand.create_reader_client().list_code_statements()
-        mine = [row for row in rows if (row["key"], row["claim"]) == (header.key.hex(), body.claim)]
-        same = {
+    for coalition_signing in _list_signing_contexts(signing):
+        rows = coalition_signing.create_reader_client().list_code_statements()
+        own_rows = [row for row in rows if (row["key"], row["claim"]) == (header.key.hex(), body.claim)]
+        signed_together = {
             row["record"]: row
-            for row in mine
+            for row in own_rows
             if (row["at"], row["assets"]) == (header.at, get_asset_pattern(body))
         }
-        under = {
-            record_id: row["credential"] for record_id, row in same.items() if row["state"] != "withdrawn"
+        credential_by_record = {
+            record_id: row["credential"]
+            for record_id, row in signed_together.items()
+            if row["state"] != "withdrawn"
         }
-        if coalition_hand.read_coalition_id() == header.coalition and record.id.hex() not in same:
-            under[record.id.hex()] = (header.authority or b"").hex()
-        others = (row for row in mine if row["record"] not in same and row["state"] == "counts")
-        left += [row["record"] for row in others if not digests.isdisjoint(row["digests"])]
-        for portion in _iter_batches(list(under)):
-            own = next((c for c in held if c.header.coalition == coalition_hand.read_coalition_id()), None)
-            signer = switch_credential(holder, own or coalition_hand.load_credential(under[portion[0]]))
-            signed.append((coalition_hand, sign_withdrawal(signer, *portion), portion))
+        if (
+            coalition_signing.read_coalition_id() == header.coalition
+            and record.id.hex() not in signed_together
+        ):
+            credential_by_record[record.id.hex()] = (header.authority or b"").hex()
+        others = (
+            row for row in own_rows if row["record"] not in signed_together and row["state"] == "counts"
+        )
+        remaining_ids += [row["record"] for row in others if not digests.isdisjoint(row["digests"])]
+        for batch in _iter_batches(list(credential_by_record)):
+            coalition_credential = next(
+                (c for c in credentials if c.header.coalition == coalition_signing.read_coalition_id()), None
+            )
+            signer = switch_credential(
+                holder,
+                coalition_credential or coalition_signing.load_credential(credential_by_record[batch[0]]),
+            )
+            signed.append((coalition_signing, sign_withdrawal(signer, *batch), batch))
     if not signed:
-        raise ConfigError(f"{named} has already been withdrawn.")
+        raise ConfigError(f"{file_or_id} has already been withdrawn.")
     if out is not None and len(signed) > 1:
         raise ConfigError(
             f"This withdrawal needs {len(signed)} records, but --out can write only one. Omit --out."
         )
-    return [at.deliver(r, out, publish=out is None) | {"withdrawn": ids} for at, r, ids in signed], left
+    return [
+        record_signing.deliver(r, out, publish=out is None) | {"withdrawn": ids}
+        for record_signing, r, ids in signed
+    ], remaining_ids

@@ -24,7 +24,7 @@ from comity.node.node_dir.node_directory import (
     NodeDirectory,
     find_node_directory,
 )
-from comity.node.node_dir.private_files import PUBLIC, read_file, write_file
+from comity.node.node_dir.private_files import WORLD_READABLE, read_file, write_file
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.limits import RECORD_BYTES_MAX
 from comity.protocol.serialization import name_escaping
@@ -45,11 +45,11 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=CanonicalStruct)
 
 PASSPHRASE_FILE_BYTES_MAX: Final = 4_096
-BEFORE_S: Final = 300
+CLOCK_SKEW_S: Final = 300
 """A record is valid from this long before it is signed, because the clocks of the members differ."""
-STARTING_S: Final = 180.0
+STARTUP_TIMEOUT_S: Final = 180.0
 """Seconds that a command waits for a node that is starting. It takes a few, and a minute on a busy machine."""
-LOOK_EVERY_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 """Seconds between two looks at a node that is starting."""
 PREFIX_MIN: Final = 6
 """The fewest digits of a shortened id."""
@@ -63,7 +63,7 @@ def now() -> int:
 
 
 def whole_pattern(member: str, text: str) -> str:
-    """`spelling.whole_pattern`, as programs for earlier releases call it."""
+    """`name_escaping.qualify_asset_pattern`, as programs for earlier releases call it."""
     return name_escaping.qualify_asset_pattern(text, member=member)
 
 
@@ -116,13 +116,13 @@ class SigningContext:
         Raises:
             Refused: The specified coalition was not found in the node directory.
         """
-        is_named = home is not None or HOME_VARIABLE in os.environ
-        place, asks = find_node_directory(home, os.environ), ""
-        if coalition or place.has_multiple_coalitions:
+        is_home_explicit = home is not None or HOME_VARIABLE in os.environ
+        directory, request_coalition = find_node_directory(home, os.environ), ""
+        if coalition or directory.has_multiple_coalitions:
             from comity.node.coalition.memberships import resolve_coalition
 
-            place, asks = resolve_coalition(place, coalition)
-        return cls(place, make_passphrase_reader(passphrase_file), is_named, asks)
+            directory, request_coalition = resolve_coalition(directory, coalition)
+        return cls(directory, make_passphrase_reader(passphrase_file), is_home_explicit, request_coalition)
 
     def with_coalition(self, coalition: bytes | None) -> SigningContext:
         """The same home, for the coalition that a file or a record belongs to. It may not have joined that yet."""
@@ -134,8 +134,10 @@ class SigningContext:
 
     def with_record_coalition(self, named: str) -> SigningContext:
         """The same home, for the coalition of a record that is named by its file or its id."""
-        is_open = self.home.undecided is not None and not self.asks
-        return self.with_coalition(self.load_record(named).header.coalition) if named and is_open else self
+        is_ambiguous = self.home.selection_error is not None and not self.asks
+        return (
+            self.with_coalition(self.load_record(named).header.coalition) if named and is_ambiguous else self
+        )
 
     def read_config(self) -> Config:
         """Raises: ConfigError: there is no home, or it has no sound settings."""
@@ -183,8 +185,8 @@ class SigningContext:
 
             return frozenset(
                 domain
-                for place in self.home.list_coalitions_including_damaged()
-                for domain in load_coverage(place).domains
+                for directory in self.home.list_coalitions_including_damaged()
+                for domain in load_coverage(directory).domains
             )
         epochs = [
             epoch
@@ -246,20 +248,20 @@ class SigningContext:
         from comity.node.node_dir.keystore import get_public_key_path, load_public_key
         from comity.node.node_dir.remembered_devices import get_confirmed_device, load_remembered_devices
 
-        path, known = self.home.get_key_path(ORGANIZATION_KEY), load_remembered_devices(self.home)
-        if not known:
+        path, devices = self.home.get_key_path(ORGANIZATION_KEY), load_remembered_devices(self.home)
+        if not devices:
             return path
         card = read_card(self.home.card)
-        files = (read_coalition_file(place.coalition) for place in self.home.list_coalitions())
+        files = (read_coalition_file(directory.coalition) for directory in self.home.list_coalitions())
         keys = [
             key for f in files if coalition in (None, f.coalition) for key in f.get_member_keys(card.member)
         ]
         for key in sorted(
             keys or [card.organization_key], key=lambda candidate: candidate != card.organization_key
         ):
-            if key in known:
+            if key in devices:
                 if key not in self.places:
-                    self.places[key] = get_confirmed_device(self.home, known[key])
+                    self.places[key] = get_confirmed_device(self.home, devices[key])
                 return self.places[key]
             if (
                 path.exists()
@@ -270,7 +272,7 @@ class SigningContext:
         return path
 
     def load_holder_identity(self, key: Path, credential: SignedRecord) -> SigningIdentity:
-        """Return an `Author` that signs records as the credential's holder, using the holder's private key.
+        """Return an `SigningIdentity` that signs records as the credential's holder, using the holder's private key.
 
         Raises:
             ConfigError: The key doesn't match the credential.
@@ -278,16 +280,16 @@ class SigningContext:
         from comity.node.node_dir.keystore import load_signing_identity
 
         body = decode_credential_body(credential)
-        author = load_signing_identity(
+        identity = load_signing_identity(
             key,
             credential.header.member,
             authority=credential.id,
             coalition=credential.header.coalition,
             passphrase=self.passphrase,
         )
-        if author.signer.public_key != body.key:
+        if identity.signer.public_key != body.key:
             raise ConfigError(f"The key {key} doesn't match the credential for {body.subject}.")
-        return author
+        return identity
 
     def load_credential(self, named: str) -> SignedRecord:
         """Load a credential from a file, or look it up on your node by its full or abbreviated ID.
@@ -306,22 +308,22 @@ class SigningContext:
             else self._find_renewed_credential(record)
         )
 
-    def _find_renewed_credential(self, ended: SignedRecord) -> SignedRecord:
+    def _find_renewed_credential(self, expired: SignedRecord) -> SignedRecord:
         from comity.node.client import NodeError
 
         try:
-            rows = self.with_coalition(ended.header.coalition).create_reader_client().list_credentials()
+            rows = self.with_coalition(expired.header.coalition).create_reader_client().list_credentials()
         except (NodeError, ConfigError):
-            return ended
+            return expired
         by_id = {row["credential"]: row for row in rows}
         for row in (row for row in rows if row["state"] == "in force"):
-            before = row
-            while (earlier := by_id.get(before.get("previous") or "")) and earlier["key"] == row["key"]:
+            current = row
+            while (earlier := by_id.get(current.get("previous") or "")) and earlier["key"] == row["key"]:
                 if earlier["state"] not in ("expired", "replaced"):
                     break
-                if (before := earlier)["credential"] == ended.id.hex():
+                if (current := earlier)["credential"] == expired.id.hex():
                     return self.load_record(row["credential"])
-        return ended
+        return expired
 
     def resolve_record_id(self, text: str, *kinds: str) -> str:
         """The whole id of a record that the local node holds, from the first digits of the id.
@@ -339,9 +341,9 @@ class SigningContext:
             raise ConfigError(
                 f"{text!r} is not a valid ID. Specify all 64 hex digits, or at least the first {PREFIX_MIN}."
             )
-        held = self.create_reader_client().find_records_by_prefix(text)
-        matches = [row for row in held if not kinds or row["kind"] in kinds]
-        wanted = " or ".join(kind.replace("_", " ") for kind in kinds) or "record"
+        rows = self.create_reader_client().find_records_by_prefix(text)
+        matches = [row for row in rows if not kinds or row["kind"] in kinds]
+        expected_kinds = " or ".join(kind.replace("_", " ") for kind in kinds) or "record"
         if len(matches) == 1:
             return str(matches[0]["id"])
         if matches:
@@ -349,13 +351,13 @@ class SigningContext:
                 f"The ID prefix {text} is ambiguous, because it matches {len(matches)} records. Specify more"
                 " digits."
             )
-        if held:
+        if rows:
             raise ConfigError(
-                f"The ID prefix {text} matches {add_indefinite_article(held[0]['kind'])},"
-                f" but {add_indefinite_article(wanted)}"
+                f"The ID prefix {text} matches {add_indefinite_article(rows[0]['kind'])},"
+                f" but {add_indefinite_article(expected_kinds)}"
                 " is required."
             )
-        raise ConfigError(f"This node has no {wanted} with an ID that starts with {text}.")
+        raise ConfigError(f"This node has no {expected_kinds} with an ID that starts with {text}.")
 
     def load_record(self, named: str, *kinds: str) -> SignedRecord:
         """A record, by its file or by its id at the local node, which may be shortened.
@@ -368,14 +370,14 @@ class SigningContext:
             NodeError: the node does not answer, or does not know the record.
         """
         if is_record_id(named) or is_record_id_prefix(named):
-            whole = self.resolve_record_id(named, *kinds)
-            answer = self.create_reader_client().get_record(whole)
+            record_id = self.resolve_record_id(named, *kinds)
+            response = self.create_reader_client().get_record(record_id)
             record = parse_signed_record(
-                base64.b64decode(answer["record"]), f"record {whole[:16]} from the node"
+                base64.b64decode(response["record"]), f"record {record_id[:16]} from the node"
             )
-            if record.id.hex() != whole:
+            if record.id.hex() != record_id:
                 raise ConfigError(
-                    f"The node returned a different record than the one requested ({whole[:16]})."
+                    f"The node returned a different record than the one requested ({record_id[:16]})."
                 )
             return record
         if not Path(named).exists() and "/" not in named and "." not in named:
@@ -396,24 +398,24 @@ class SigningContext:
         """Wait until a node that is starting answers, or ends. It may have read its files before they were changed.
 
         Raises:
-            NodeStartingError: it still starts after `STARTING_S` seconds.
+            NodeStartingError: it still starts after `STARTUP_TIMEOUT_S` seconds.
         """
         from comity.node.client.local_node import is_listening
         from comity.node.client.node_errors import NodeStartingError
         from comity.node.os_utils.process_lock import is_node_process_running
 
-        end = time.monotonic() + STARTING_S
+        deadline = time.monotonic() + STARTUP_TIMEOUT_S
         while is_node_process_running(self.home.path) and not is_listening(self.home.path):
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 raise NodeStartingError(
-                    f"The node in {self.home.path} is still starting after {STARTING_S:g} seconds and may"
+                    f"The node in {self.home.path} is still starting after {STARTUP_TIMEOUT_S:g} seconds and may"
                     " not have picked up this change.",
                     hint=(
                         "Wait for the node with `comity node status --until quorum`, then run this command"
                         " again."
                     ),
                 )
-            time.sleep(LOOK_EVERY_S)
+            time.sleep(POLL_INTERVAL_S)
 
     def create_reader_client(self) -> NodeClient:
         """A client that only looks. If there is no home, and none is named, it asks the local node of this folder.
@@ -449,14 +451,14 @@ class SigningContext:
             ConfigError: the file cannot be written.
             NodeError: the node does not answer, or refuses it.
         """
-        done: dict[str, Any] = {"record": record.id.hex(), "kind": record.header.kind}
+        result: dict[str, Any] = {"record": record.id.hex(), "kind": record.header.kind}
         if out is not None:
             write_record(out, record)
-            done["file"] = str(out)
-        done["published"] = publish
+            result["file"] = str(out)
+        result["published"] = publish
         if publish:
-            done["told"] = self.create_operator_client().submit_record(record.to_bytes()).get("told", [])
-        return done
+            result["told"] = self.create_operator_client().submit_record(record.to_bytes()).get("told", [])
+        return result
 
     # Aliases for the names in earlier releases.
     await_start = wait_for_node_startup
@@ -488,7 +490,7 @@ def write_record(out: Path, record: SignedRecord) -> None:
     """
     if out.exists():
         raise ConfigError(f"{out} already exists. Choose a different file name.")
-    write_file(out, record.to_bytes(), mode=PUBLIC)
+    write_file(out, record.to_bytes(), mode=WORLD_READABLE)
 
 
 def parse_signed_record(data: bytes, source: str) -> SignedRecord:
@@ -540,18 +542,18 @@ def qualify_subject(member: str, text: str) -> str:
     Raises:
         ConfigError: the text is not a SPIFFE id, or it belongs to another member.
     """
-    whole = text if text.startswith("spiffe://") else f"spiffe://{member}/{text}"
-    if not matches_type(whole, SpiffeId):
+    spiffe_id = text if text.startswith("spiffe://") else f"spiffe://{member}/{text}"
+    if not matches_type(spiffe_id, SpiffeId):
         raise ConfigError(
             f"Invalid subject {text!r}. Use a lowercase identifier that doesn't contain a person's name,"
             " such as `operator/7f3a`."
         )
-    if get_member_id(whole) != member:
+    if get_member_id(spiffe_id) != member:
         raise ConfigError(
-            f"{whole} doesn't belong to {member}. An organization can issue credentials only to its own"
+            f"{spiffe_id} doesn't belong to {member}. An organization can issue credentials only to its own"
             " subjects."
         )
-    return whole
+    return spiffe_id
 
 
 # Aliases for the names in earlier releases.
@@ -563,3 +565,6 @@ is_id = is_record_id
 is_prefix = is_record_id_prefix
 passphrase_from = make_passphrase_reader
 whole_subject = qualify_subject
+BEFORE_S = CLOCK_SKEW_S
+LOOK_EVERY_S = POLL_INTERVAL_S
+STARTING_S = STARTUP_TIMEOUT_S

@@ -18,55 +18,60 @@ from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 
 
-def list_coalition_contexts(hand: SigningContext) -> list[SigningContext]:
+def list_coalition_contexts(signing: SigningContext) -> list[SigningContext]:
     """The home once for each coalition that the organization takes part in."""
-    if not hand.home.has_multiple_coalitions:
-        return [hand]
+    if not signing.home.has_multiple_coalitions:
+        return [signing]
     return [
-        hand.with_coalition(membership.file.coalition) for membership in list_active_memberships(hand.home)
+        signing.with_coalition(membership.file.coalition)
+        for membership in list_active_memberships(signing.home)
     ]
 
 
-def load_member_records(hand: SigningContext, kind: str, member: str) -> list[SignedRecord]:
+def load_member_records(signing: SigningContext, kind: str, member: str) -> list[SignedRecord]:
     """A member's records of one kind, from the coalition's file and from its store. Those of the store are unverified.
 
     The node takes the records of the file into its store at its next start.
     """
-    known = {
+    records_by_id = {
         record.id: record
-        for record in hand.read_coalition_file().get_records_by_kind(kind)
+        for record in signing.read_coalition_file().get_records_by_kind(kind)
         if record.header.member == member
     }
-    store = hand.home.resolve_store_path(hand.read_config().store)
+    store = signing.home.resolve_store_path(signing.read_config().store)
     if store.exists():
-        known |= {
+        records_by_id |= {
             r.id: r
-            for r in read_records_of_kind(store, kind, coalition=hand.read_coalition_id(), member=member)
+            for r in read_records_of_kind(store, kind, coalition=signing.read_coalition_id(), member=member)
         }
-    return list(known.values())
+    return list(records_by_id.values())
 
 
-def find_counterpart_records(hand: SigningContext, record: SignedRecord) -> list[SignedRecord]:
+def find_counterpart_records(signing: SigningContext, record: SignedRecord) -> list[SignedRecord]:
     """The records in other coalitions for the same holder, key and realms that have neither ended nor been revoked."""
-    if not hand.home.has_multiple_coalitions:
+    if not signing.home.has_multiple_coalitions:
         return []
     kind, member = record.header.kind, record.header.member
     records: list[SignedRecord] = []
     # The command warns of a coalition that is out.
-    out = find_coalition_problems(hand.home)
-    for other in list_coalition_contexts(hand):
-        if other.read_coalition_id() != record.header.coalition and other.home not in out:
+    unavailable = find_coalition_problems(signing.home)
+    for other in list_coalition_contexts(signing):
+        if other.read_coalition_id() != record.header.coalition and other.home not in unavailable:
             revoked = find_revoked_ids(other, member)
-            same = (
-                held
-                for held in load_member_records(other, kind, member)
-                if _identify_holder(held) == _identify_holder(record)
+            matching = (
+                candidate
+                for candidate in load_member_records(other, kind, member)
+                if _identify_holder(candidate) == _identify_holder(record)
             )
-            records += [held for held in same if held.id not in revoked and _is_unexpired(held)]
+            records += [
+                candidate
+                for candidate in matching
+                if candidate.id not in revoked and _is_unexpired(candidate)
+            ]
     return sorted(records, key=lambda credential: (credential.header.at, credential.header.number))
 
 
-def find_linked_renewals(hand: SigningContext, record: SignedRecord) -> list[SignedRecord]:
+def find_linked_renewals(signing: SigningContext, record: SignedRecord) -> list[SignedRecord]:
     """The credentials in force that `comity renew` has linked to one, with the same key and terms.
 
     A renewal names the earlier credential in its header's subject. `previous` alone is no link: a program may issue a
@@ -75,27 +80,27 @@ def find_linked_renewals(hand: SigningContext, record: SignedRecord) -> list[Sig
     """
     if record.header.kind != "credential":
         return []
-    within, member, terms = (
-        hand.with_coalition(record.header.coalition),
+    coalition_signing, member, terms = (
+        signing.with_coalition(record.header.coalition),
         record.header.member,
         _extract_credential_terms(record),
     )
-    held = (
-        held
-        for held in load_member_records(within, "credential", member)
-        if held.header.name == record.header.name
+    candidates = (
+        candidates
+        for candidates in load_member_records(coalition_signing, "credential", member)
+        if candidates.header.name == record.header.name
     )
-    same = {
+    matching = {
         other.id: other
-        for other in held
+        for other in candidates
         if other.id != record.id and _extract_credential_terms(other) == terms
     }
     linked = [record]
     for link in linked:
-        later = [other.id for other in same.values() if link.id in other.header.subject]
+        later = [other.id for other in matching.values() if link.id in other.header.subject]
         ids = [*link.header.subject, *(() if terms.subject_kind == "automation" else later)]
-        linked += [same.pop(other) for other in ids if other in same]
-    revoked = find_revoked_ids(within, member) if linked[1:] else set[bytes]()
+        linked += [matching.pop(other) for other in ids if other in matching]
+    revoked = find_revoked_ids(coalition_signing, member) if linked[1:] else set[bytes]()
     return [other for other in linked[1:] if other.id not in revoked and _is_unexpired(other)]
 
 
@@ -114,17 +119,21 @@ def _is_unexpired(record: SignedRecord) -> bool:
     return bool(now() < body.not_after)
 
 
-def load_credentials_for_run(hand: SigningContext, named: str) -> list[SignedRecord]:
+def load_credentials_for_run(signing: SigningContext, files_or_ids: str) -> list[SignedRecord]:
     """A credential for each coalition that may decide on a run: those that are named, and the newest counterparts.
 
     Args:
         named: a credential, or several with commas between them.
     """
-    chosen = [hand.load_credential(name) for name in ([named] if Path(named).exists() else named.split(","))]
+    specified = [
+        signing.load_credential(name)
+        for name in ([files_or_ids] if Path(files_or_ids).exists() else files_or_ids.split(","))
+    ]
     by_coalition = {
-        record.header.coalition: record for record in (*find_counterpart_records(hand, chosen[0]), *chosen)
+        record.header.coalition: record
+        for record in (*find_counterpart_records(signing, specified[0]), *specified)
     }
-    return [chosen[0], *(record for record in by_coalition.values() if record is not chosen[0])]
+    return [specified[0], *(record for record in by_coalition.values() if record is not specified[0])]
 
 
 def switch_credential(holder: SigningIdentity, credential: SignedRecord) -> SigningIdentity:
@@ -141,7 +150,7 @@ def switch_credential(holder: SigningIdentity, credential: SignedRecord) -> Sign
     return replace(holder, authority=credential.id, coalition=credential.header.coalition)
 
 
-def find_revoked_ids(hand: SigningContext, member: str) -> set[bytes]:
+def find_revoked_ids(signing: SigningContext, member: str) -> set[bytes]:
     """The ids of the records that a member has revoked."""
-    revocations = load_member_records(hand, "revocation", member)
+    revocations = load_member_records(signing, "revocation", member)
     return {subject for record in revocations for subject in record.header.subject}

@@ -26,7 +26,13 @@ from comity.node.messages.validation_errors import describe_validation_error
 from comity.node.node_dir.keystore import get_public_key_path, load_holder_key
 from comity.node.node_dir.node_directory import NODE_KEY
 from comity.node.node_dir.signing_devices import KeyReference
-from comity.node.signing.context import BEFORE_S, SigningContext, decode_credential_body, now, qualify_subject
+from comity.node.signing.context import (
+    CLOCK_SKEW_S,
+    SigningContext,
+    decode_credential_body,
+    now,
+    qualify_subject,
+)
 from comity.protocol.bodies.governance import Credential, NodeCertificate, PublicKey, Revocation
 from comity.protocol.decision_inputs.extracts import build_extract_id
 from comity.protocol.errors import ConfigError
@@ -38,12 +44,12 @@ from comity.protocol.serialization.name_escaping import add_indefinite_article, 
 if TYPE_CHECKING:
     from comity.node.client.governance_responses import RevocationEntry
 
-DAYS: Final = 90
+DEFAULT_LIFETIME_DAYS: Final = 90
 """The usual life of a credential."""
 POLL_S: Final = 0.2
 """Time between two checks of whether a revocation is effective."""
 
-_OPTIONS: Final[Mapping[str, str]] = {
+_OPTION_BY_FIELD: Final[Mapping[str, str]] = {
     "classes": "--class",
     "actions": "--action",
     "assets": "--asset",
@@ -83,8 +89,8 @@ def generate_sequence_number() -> int:
 
 
 def sign_credential(
-    hand: SigningContext,
-    wish: CredentialOptions,
+    signing: SigningContext,
+    options: CredentialOptions,
     *,
     under: str = "",
     key: Path | None = None,
@@ -102,46 +108,62 @@ def sign_credential(
         NodeError: the delegator's credential is looked up at the node, and the node does not answer.
     """
     _require_delegator_options_together(under, key)
-    above: SignedRecord | None = hand.load_credential(under) if under else None
-    if above is not None and key is not None:
-        author = hand.load_holder_identity(key, above)
-        _require_issuing_key(hand, above)
+    delegator_credential: SignedRecord | None = signing.load_credential(under) if under else None
+    if delegator_credential is not None and key is not None:
+        identity = signing.load_holder_identity(key, delegator_credential)
+        _require_issuing_key(signing, delegator_credential)
     else:
-        author = hand.load_organization_identity(organization_key, hand.read_coalition_id())
-    whole = partial(qualify_asset_pattern, member=author.member, domains=hand.read_member_domains())
-    makes = [whole(text) for text in wish.assets or (() if wish.reads else ("**",))]
-    reads = [whole(text, of_everybody=True) for text in wish.reads]
-    readable = hand.with_coalition(author.coalition).read_disclosable_domains() if reads else ()
-    assets = build_credential_patterns(author.member, reads, makes, readable or [author.member])
-    body = _build_credential_body(author.member, wish, assets, _load_subject_key(hand, wish), above)
-    if wish.node_key and not (wish.days or wish.hours or under) and PRODUCTION in wish.realms:
-        body = replace(body, not_after=max(body.not_after, _find_certificate_expiry(hand, body.key)))
-    if wish.previous:
-        body = replace(body, previous=_resolve_previous_credential_id(hand, wish))
-    if above is not None:
-        bound = find_widened_field(body, decode_credential_body(above))
-        if bound is not None:
-            hint = _format_delegation_limit_hint(decode_credential_body(above), body, bound)
-            raise ConfigError(
-                f"The new credential would exceed the delegator's own permissions ({bound}). {hint}"
+        identity = signing.load_organization_identity(organization_key, signing.read_coalition_id())
+    qualify = partial(qualify_asset_pattern, member=identity.member, domains=signing.read_member_domains())
+    write_patterns = [qualify(text) for text in options.assets or (() if options.reads else ("**",))]
+    read_patterns = [qualify(text, of_everybody=True) for text in options.reads]
+    readable_domains = (
+        signing.with_coalition(identity.coalition).read_disclosable_domains() if read_patterns else ()
+    )
+    assets = build_credential_patterns(
+        identity.member, read_patterns, write_patterns, readable_domains or [identity.member]
+    )
+    body = _build_credential_body(
+        identity.member, options, assets, _load_subject_key(signing, options), delegator_credential
+    )
+    if options.node_key and not (options.days or options.hours or under) and PRODUCTION in options.realms:
+        body = replace(body, not_after=max(body.not_after, _find_certificate_expiry(signing, body.key)))
+    if options.previous:
+        body = replace(body, previous=_resolve_previous_credential_id(signing, options))
+    if delegator_credential is not None:
+        exceeded_field = find_widened_field(body, decode_credential_body(delegator_credential))
+        if exceeded_field is not None:
+            hint = _format_delegation_limit_hint(
+                decode_credential_body(delegator_credential), body, exceeded_field
             )
-    record = author.create_record(
+            raise ConfigError(
+                f"The new credential would exceed the delegator's own permissions ({exceeded_field}). {hint}"
+            )
+    record = identity.create_record(
         "credential", body, now(), name=body.subject, number=generate_sequence_number()
     )
     return record, body
 
 
-def _find_certificate_expiry(hand: SigningContext, key: PublicKey) -> int:
-    record = find_node_certificate(hand.read_coalition_file().records, hand.read_config().node, key, now())
+def _find_certificate_expiry(signing: SigningContext, key: PublicKey) -> int:
+    record = find_node_certificate(
+        signing.read_coalition_file().records, signing.read_config().node, key, now()
+    )
     return decode_body(record, NodeCertificate).not_after if record is not None else 0
 
 
-def _require_issuing_key(hand: SigningContext, above: SignedRecord) -> None:
+def _require_issuing_key(signing: SigningContext, delegator_credential: SignedRecord) -> None:
     """Raises: ConfigError: the organization has dropped the key that issued the delegator's credential."""
-    held = hand.read_coalition_file() if hand.home.coalition.exists() else None
-    if held is None or held.coalition != above.header.coalition or above.header.authority is not None:
+    coalition_file = signing.read_coalition_file() if signing.home.coalition.exists() else None
+    if (
+        coalition_file is None
+        or coalition_file.coalition != delegator_credential.header.coalition
+        or delegator_credential.header.authority is not None
+    ):
         return
-    if above.header.key not in map(compute_key_id, held.get_member_keys(above.header.member)):
+    if delegator_credential.header.key not in map(
+        compute_key_id, coalition_file.get_member_keys(delegator_credential.header.member)
+    ):
         raise ConfigError(
             "The delegator's credential is no longer valid, because the key that issued it was removed."
             " Pass the ID of the replacement credential to --under. To find it, run:",
@@ -158,54 +180,64 @@ def _require_delegator_options_together(under: str, key: Path | None) -> None:
 
 
 def build_credential_patterns(
-    member: str, reads: Sequence[str], makes: Sequence[str], domains: Iterable[str]
+    member: str, read_patterns: Sequence[str], write_patterns: Sequence[str], domains: Iterable[str]
 ) -> list[str]:
     """The patterns of a credential that reads some assets and makes others.
 
     Raises:
         ConfigError: the assets that it makes include all extracts, so `reads` would bound nothing.
     """
-    for pattern in makes:
-        if reads and "*/**" not in reads and is_pattern_within(build_extract_id(member, "*/**"), pattern):
+    for pattern in write_patterns:
+        if (
+            read_patterns
+            and "*/**" not in read_patterns
+            and is_pattern_within(build_extract_id(member, "*/**"), pattern)
+        ):
             raise ConfigError(
                 f"The asset pattern {pattern} already grants read access to everything, so --read would have"
                 " no effect. Specify only the assets that may be materialized, such as --asset 'drafts/**'."
             )
     # A pattern has its wildcard for members only at its beginning.
-    named = [
-        f"{d}{read[1:]}" if read[0] == "*" and read != "*/**" else read for read in reads for d in domains
+    expanded_reads = [
+        f"{d}{read[1:]}" if read[0] == "*" and read != "*/**" else read
+        for read in read_patterns
+        for d in domains
     ]
-    return sorted({*makes, *(build_extract_id(member, pattern) for pattern in named)})
+    return sorted({*write_patterns, *(build_extract_id(member, pattern) for pattern in expanded_reads)})
 
 
 def _build_credential_body(
-    member: str, wish: CredentialOptions, assets: Iterable[str], key: PublicKey, above: SignedRecord | None
+    member: str,
+    options: CredentialOptions,
+    assets: Iterable[str],
+    key: PublicKey,
+    delegator_credential: SignedRecord | None,
 ) -> Credential:
     at = now()
     not_before, not_after = (
-        at - BEFORE_S,
-        at + (wish.hours * HOUR_S if wish.hours else (wish.days or DAYS) * DAY_S),
+        at - CLOCK_SKEW_S,
+        at + (options.hours * HOUR_S if options.hours else (options.days or DEFAULT_LIFETIME_DAYS) * DAY_S),
     )
-    if above is not None:
-        limits = decode_credential_body(above)
+    if delegator_credential is not None:
+        limits = decode_credential_body(delegator_credential)
         not_before = max(not_before, limits.not_before)
         # If more days are asked for than the delegator's credential has left, both end together.
         not_after = min(not_after, limits.not_after)
     raw = {
         "salt": NO_SALT,
-        "subject": qualify_subject(member, wish.subject),
-        "subject_kind": wish.kind,
+        "subject": qualify_subject(member, options.subject),
+        "subject_kind": options.kind,
         "key": {"suite": key.suite, "value": key.value},
-        "classes": sorted(set(wish.classes)),
-        "actions": sorted(set(wish.actions)),
+        "classes": sorted(set(options.classes)),
+        "actions": sorted(set(options.actions)),
         "assets": sorted(set(assets)),
-        "realms": sorted(set(wish.realms)),
+        "realms": sorted(set(options.realms)),
         "not_before": not_before,
         "not_after": not_after,
-        "purposes": sorted(set(wish.purposes)),
-        "delegations": wish.delegations,
-        "requests_max": wish.requests_max,
-        "rows_max": wish.rows_max,
+        "purposes": sorted(set(options.purposes)),
+        "delegations": options.delegations,
+        "requests_max": options.requests_max,
+        "rows_max": options.rows_max,
     }
     try:
         return msgspec.convert(raw, Credential, strict=True, builtin_types=(bytes,))
@@ -217,74 +249,81 @@ def _build_credential_body(
         ) from exc
 
 
-def _load_subject_key(hand: SigningContext, wish: CredentialOptions) -> PublicKey:
-    if wish.node_key == (wish.public is not None):
+def _load_subject_key(signing: SigningContext, options: CredentialOptions) -> PublicKey:
+    if options.node_key == (options.public is not None):
         raise ConfigError("Specify exactly one of --public FILE (the subject's public key) or --node-key.")
-    if wish.public is not None:
-        return load_holder_key(wish.public)
-    if wish.kind != "automation":
+    if options.public is not None:
+        return load_holder_key(options.public)
+    if options.kind != "automation":
         raise ConfigError(
             "--node-key can only be used for automation credentials. People and agents need their own keys."
         )
-    return load_holder_key(get_public_key_path(hand.home.get_key_path(NODE_KEY)))
+    return load_holder_key(get_public_key_path(signing.home.get_key_path(NODE_KEY)))
 
 
-def _resolve_previous_credential_id(hand: SigningContext, wish: CredentialOptions) -> bytes:
-    earlier = hand.load_credential(wish.previous)
-    subject, wanted = (
+def _resolve_previous_credential_id(signing: SigningContext, options: CredentialOptions) -> bytes:
+    earlier = signing.load_credential(options.previous)
+    subject, new_subject = (
         decode_credential_body(earlier).subject,
-        qualify_subject(earlier.header.member, wish.subject),
+        qualify_subject(earlier.header.member, options.subject),
     )
-    if subject != wanted:
-        raise ConfigError(f"The credential passed to --previous belongs to {subject}, not {wanted}.")
+    if subject != new_subject:
+        raise ConfigError(f"The credential passed to --previous belongs to {subject}, not {new_subject}.")
     return earlier.id
 
 
-def list_widened_scope_warnings(hand: SigningContext, previous: str, body: Credential) -> list[str]:
+def list_widened_scope_warnings(signing: SigningContext, previous: str, body: Credential) -> list[str]:
     """Warn if a credential allows more than the one that it continues, because an option was left out."""
     if not previous:
         return []
-    before = decode_credential_body(hand.load_credential(previous))
+    previous_body = decode_credential_body(signing.load_credential(previous))
     # `widened` compares a credential with that of a delegator, which always has one link more.
-    above = replace(before, delegations=before.delegations + 1)
-    lost = [
-        " ".join(f"{option} {value}" for value in getattr(before, field))
-        for field, option in _OPTIONS.items()
-        if find_widened_field(replace(before, **{field: getattr(body, field)}), above)
+    as_delegator = replace(previous_body, delegations=previous_body.delegations + 1)
+    dropped_limits = [
+        " ".join(f"{option} {value}" for value in getattr(previous_body, field))
+        for field, option in _OPTION_BY_FIELD.items()
+        if find_widened_field(replace(previous_body, **{field: getattr(body, field)}), as_delegator)
     ]
     for field, option in (("requests_max", "--requests-per-day"), ("rows_max", "--max-rows")):
-        if getattr(before, field) and not getattr(body, field):
-            lost.append(f"{option} {getattr(before, field)}")
+        if getattr(previous_body, field) and not getattr(body, field):
+            dropped_limits.append(f"{option} {getattr(previous_body, field)}")
     return [
         f"The new credential allows more than the previous one. To keep the previous limit, add: {limit}"
-        for limit in lost
+        for limit in dropped_limits
     ]
 
 
-def _format_delegation_limit_hint(above: Credential, wanted: Credential, bound: str) -> str:
-    foreign = sorted(set(wanted.classes) - set(above.classes))
-    links = max(above.delegations, wanted.delegations + 1)
-    classes = " ".join(f"--class {name}" for name in (*above.classes, *foreign))
-    anew = f"reissue the credential for {above.subject} with {classes} --delegations {links}"
+def _format_delegation_limit_hint(
+    delegator_credential: Credential, requested: Credential, exceeded_field: str
+) -> str:
+    extra_classes = sorted(set(requested.classes) - set(delegator_credential.classes))
+    delegations = max(delegator_credential.delegations, requested.delegations + 1)
+    classes = " ".join(f"--class {name}" for name in (*delegator_credential.classes, *extra_classes))
+    reissue_hint = (
+        f"reissue the credential for {delegator_credential.subject} with {classes} --delegations"
+        f" {delegations}"
+    )
     hints = {
         "delegations": (
-            f"The delegator's credential allows {above.delegations} more levels of delegation, and the new"
-            f" credential uses one of them. To allow more, {anew}."
+            f"The delegator's credential allows {delegator_credential.delegations} more levels of"
+            " delegation, and the new"
+            f" credential uses one of them. To allow more, {reissue_hint}."
         ),
         "classes": (
-            f"The delegator's authority classes ({', '.join(above.classes)}) don't include"
-            f" {', '.join(foreign)}. Pass only the delegator's classes to --class, or {anew}."
+            f"The delegator's authority classes ({', '.join(delegator_credential.classes)}) don't include"
+            f" {', '.join(extra_classes)}. Pass only the delegator's classes to --class, or {reissue_hint}."
         ),
-        "actions": f"The delegator is limited to these actions: {', '.join(above.actions)}.",
-        "assets": f"The delegator is limited to these assets: {', '.join(above.assets)}.",
-        "realms": f"The delegator is limited to these environments: {', '.join(above.realms)}.",
+        "actions": f"The delegator is limited to these actions: {', '.join(delegator_credential.actions)}.",
+        "assets": f"The delegator is limited to these assets: {', '.join(delegator_credential.assets)}.",
+        "realms": f"The delegator is limited to these environments: {', '.join(delegator_credential.realms)}.",
         "purposes": (
-            f"The delegator is limited to these purposes: {', '.join(above.purposes)}. Specify one or more"
+            f"The delegator is limited to these purposes: {', '.join(delegator_credential.purposes)}."
+            " Specify one or more"
             " of them with --purpose."
         ),
         "validity": "The delegator's credential has expired, or would expire before the new one.",
     }
-    return hints.get(bound, "")
+    return hints.get(exceeded_field, "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -301,7 +340,7 @@ class StateBeforeRevocation:
     others: tuple[str, ...] = ()
 
 
-def fetch_state_before_revocation(hand: SigningContext, named: str) -> StateBeforeRevocation:
+def fetch_state_before_revocation(signing: SigningContext, file_or_id: str) -> StateBeforeRevocation:
     """The state of a credential that is to be revoked.
 
     If no node answers, the state is unknown. That does not prevent the revocation.
@@ -309,19 +348,19 @@ def fetch_state_before_revocation(hand: SigningContext, named: str) -> StateBefo
     Raises:
         ConfigError: `named` is neither a file nor an id that the node knows.
     """
-    wanted = hand.load_record(named, "credential", "node_certificate").id.hex()
+    record_id = signing.load_record(file_or_id, "credential", "node_certificate").id.hex()
     try:
-        rows = hand.create_reader_client().list_credentials()
+        rows = signing.create_reader_client().list_credentials()
     except (NodeError, ConfigError):
         return StateBeforeRevocation()
-    row = next((entry for entry in rows if entry["credential"] == wanted), None)
+    row = next((entry for entry in rows if entry["credential"] == record_id), None)
     if row is None:
         return StateBeforeRevocation()
     automation = row["subject_kind"] == "automation"
     others = [
         other["credential"]
         for other in rows
-        if other["credential"] != wanted
+        if other["credential"] != record_id
         and (other["key"], other["subject_kind"]) == (row["key"], row["subject_kind"])
         and other["state"] in {"in force", "replaced"}
     ]
@@ -329,27 +368,27 @@ def fetch_state_before_revocation(hand: SigningContext, named: str) -> StateBefo
 
 
 def wait_for_revocation(
-    hand: SigningContext, revocation: SignedRecord, wait_s: float, *, by_all: bool = False
+    signing: SigningContext, revocation: SignedRecord, wait_s: float, *, by_all: bool = False
 ) -> RevocationEntry:
     """The members that have acknowledged a revocation or suspension, once a quorum or all have, or after `wait_s`.
 
     Raises:
         NodeError: the node does not answer.
     """
-    client, wanted = hand.create_reader_client(), revocation.id.hex()
-    until = time.monotonic() + wait_s
+    client, revocation_id = signing.create_reader_client(), revocation.id.hex()
+    deadline = time.monotonic() + wait_s
     while True:
-        row = next((entry for entry in client.list_revocations() if entry["record"] == wanted), None)
+        row = next((entry for entry in client.list_revocations() if entry["record"] == revocation_id), None)
         if row is None:
-            raise ConfigError(f"The node has no record of revocation {wanted[:16]}.")
-        if (not row["missing"] if by_all else row["effective"]) or time.monotonic() >= until:
+            raise ConfigError(f"The node has no record of revocation {revocation_id[:16]}.")
+        if (not row["missing"] if by_all else row["effective"]) or time.monotonic() >= deadline:
             return row
         time.sleep(POLL_S)
 
 
 def sign_revocation(
-    hand: SigningContext,
-    named: str,
+    signing: SigningContext,
+    file_or_id: str,
     reason: str,
     *,
     under: str = "",
@@ -364,26 +403,26 @@ def sign_revocation(
         NodeError: the record is looked up at the node, and the node does not answer.
     """
     _require_delegator_options_together(under, key)
-    target = hand.load_record(named, *kinds)
+    target = signing.load_record(file_or_id, *kinds)
     if target.header.kind not in kinds:
-        wanted = " or ".join(kind.replace("_", " ") for kind in kinds)
+        expected_kinds = " or ".join(kind.replace("_", " ") for kind in kinds)
         raise ConfigError(
-            f"{named} is {add_indefinite_article(target.header.kind.replace('_', ' '))}, but this command can only"
-            f" revoke {add_indefinite_article(wanted)}."
+            f"{file_or_id} is {add_indefinite_article(target.header.kind.replace('_', ' '))}, but this command can only"
+            f" revoke {add_indefinite_article(expected_kinds)}."
         )
     if key is not None:
-        author = hand.load_holder_identity(key, hand.load_credential(under))
+        identity = signing.load_holder_identity(key, signing.load_credential(under))
     else:
-        author = hand.load_organization_identity(organization_key, target.header.coalition)
-    if author.member != target.header.member:
+        identity = signing.load_organization_identity(organization_key, target.header.coalition)
+    if identity.member != target.header.member:
         raise ConfigError(
             f"This record belongs to {target.header.member}, and only that organization can revoke it."
         )
-    return sign_record_revocation(author, target, reason)
+    return sign_record_revocation(identity, target, reason)
 
 
 def sign_record_revocation(
-    author: SigningIdentity, target: SignedRecord, reason: str, since: int = 0
+    identity: SigningIdentity, target: SignedRecord, reason: str, since: int = 0
 ) -> SignedRecord:
     """Sign the revocation of a record.
 
@@ -399,4 +438,4 @@ def sign_record_revocation(
             " underscores."
         )
     body = Revocation(salt=NO_SALT, reason=reason, compromised_since=since)
-    return author.create_record("revocation", body, now(), subject=(target.id,))
+    return identity.create_record("revocation", body, now(), subject=(target.id,))

@@ -91,49 +91,49 @@ def _may_overlap(one: AssetName, other: AssetName) -> bool:
 
 
 def _list_unknown_name_warnings(
-    what: str, where: str, names: Iterable[str], known: Iterable[str]
+    kind: str, where: str, names: Iterable[str], known: Iterable[str]
 ) -> list[str]:
     choices = list(known)
     warnings: list[str] = []
     for name in names:
         if name in choices:
             continue
-        near = difflib.get_close_matches(name, choices, n=1)
+        close_matches = difflib.get_close_matches(name, choices, n=1)
         hint = (
-            f"did you mean {near[0]}?"
-            if near
+            f"did you mean {close_matches[0]}?"
+            if close_matches
             else f"valid choices: {format_truncated_list(choices) or 'none'}"
         )
-        warnings.append(f"{what} {name} was not found in {where}; {hint}")
+        warnings.append(f"{kind} {name} was not found in {where}; {hint}")
     return warnings
 
 
-def load_known_names(hand: SigningContext) -> KnownNames | None:
+def load_known_names(signing: SigningContext) -> KnownNames | None:
     """The names in force, from the local node or, if it does not answer, from the home's coalition file.
 
     None if neither of them has the names. Then there are no warnings.
     """
     with contextlib.suppress(NodeError, ConfigError):
-        return _extract_names_from_response(hand.create_reader_client().get_coalition())
+        return _extract_names_from_response(signing.create_reader_client().get_coalition())
     with contextlib.suppress(ConfigError):
-        return extract_names_from_coalition_file(hand.read_coalition_file())
+        return extract_names_from_coalition_file(signing.read_coalition_file())
     return None
 
 
-def list_requested_purpose_warnings(hand: SigningContext, purpose: str) -> list[str]:
+def list_requested_purpose_warnings(signing: SigningContext, purpose: str) -> list[str]:
     """Warn about the purpose of requested work if no policy and no credential in force names it.
 
     If none of them names any purpose, rules do not look at purposes, and there is no warning.
     """
-    known = load_known_names(hand)
+    known = load_known_names(signing)
     names = set(known.purposes) if known is not None else set[str]()
     with contextlib.suppress(NodeError, ConfigError):
-        held = hand.create_reader_client().list_credentials()
-        names |= {name for row in held if row["state"] == "in force" for name in row["purposes"]}
+        credentials = signing.create_reader_client().list_credentials()
+        names |= {name for row in credentials if row["state"] == "in force" for name in row["purposes"]}
     if not purpose or not names or purpose in names:
         return []
-    near = difflib.get_close_matches(purpose, sorted(names))
-    listed = format_truncated_list([*near, *sorted(names.difference(near))])
+    close_matches = difflib.get_close_matches(purpose, sorted(names))
+    listed = format_truncated_list([*close_matches, *sorted(names.difference(close_matches))])
     return [
         (
             f"purpose {purpose!r:.80} was not found in any active policy or credential; known purposes:"
@@ -142,10 +142,12 @@ def list_requested_purpose_warnings(hand: SigningContext, purpose: str) -> list[
     ]
 
 
-def list_unknown_person_warnings(hand: SigningContext, person: str) -> list[str]:
+def list_unknown_person_warnings(signing: SigningContext, person: str) -> list[str]:
     """Warn if no credential that the local node holds is of this person or agent: the SPIFFE id, or its end."""
     subjects = (
-        {row["subject"] for row in hand.create_reader_client().list_credentials()} if person else set[str]()
+        {row["subject"] for row in signing.create_reader_client().list_credentials()}
+        if person
+        else set[str]()
     )
     if not person or any(subject == person or subject.endswith(f"/{person}") for subject in subjects):
         return []
@@ -202,12 +204,12 @@ def load_known_members(
         ConfigError: a card cannot be read, or `home` is not the home of a node.
     """
     members = {card.member: card.to_member_entry().to_member() for card in map(read_card, cards)}
-    hand = SigningContext.from_directory(home, None, coalition)
+    signing = SigningContext.from_directory(home, None, coalition)
     if home is not None:
-        hand.require_node_directory()
-    if hand.home.undecided:
-        for coalition_hand in list_coalition_contexts(hand):
-            members |= coalition_hand.read_coalition_file().current_members
-    elif hand.home.coalition.exists():
-        members |= hand.read_coalition_file().current_members
+        signing.require_node_directory()
+    if signing.home.selection_error:
+        for coalition_signing in list_coalition_contexts(signing):
+            members |= coalition_signing.read_coalition_file().current_members
+    elif signing.home.coalition.exists():
+        members |= signing.read_coalition_file().current_members
     return tuple(members.values()) or None

@@ -18,7 +18,7 @@ from comity.node.coalition.epoch_signing import decode_epoch
 from comity.node.coalition.epoch_view import get_epoch_policies, get_epoch_taxonomy
 from comity.node.coalition.governance_files import read_rules
 from comity.node.coalition.policy_editions import require_supported_rules
-from comity.node.signing.context import BEFORE_S, SigningContext, now
+from comity.node.signing.context import CLOCK_SKEW_S, SigningContext, now
 from comity.node.signing.credentials import generate_sequence_number
 from comity.protocol.bodies.execution import Transition
 from comity.protocol.bodies.governance import (
@@ -38,7 +38,7 @@ STANDING_DAYS_MAX: Final = 3_650
 
 
 def sign_transition(
-    author: SigningIdentity,
+    identity: SigningIdentity,
     kind: Literal["release", "trust", "cross"],
     asset: str,
     *,
@@ -56,17 +56,17 @@ def sign_transition(
     body = Transition(
         salt=NO_SALT,
         type=kind,
-        asset=qualify_asset_pattern(asset, member=author.member),
-        not_before=at - BEFORE_S,
+        asset=qualify_asset_pattern(asset, member=identity.member),
+        not_before=at - CLOCK_SKEW_S,
         not_after=at + days * DAY_S,
         purpose=purpose,
         tier_to=tier_to,
         to=to,
     )
-    return author.create_record("transition", body, at)
+    return identity.create_record("transition", body, at)
 
 
-def sign_owner_policy(author: SigningIdentity, consents: Sequence[str], rules: Path | None) -> SignedRecord:
+def sign_owner_policy(identity: SigningIdentity, consents: Sequence[str], rules: Path | None) -> SignedRecord:
     """Sign the consents and rules of an owner. The record's number is larger than that of any earlier one.
 
     Raises:
@@ -93,12 +93,12 @@ def sign_owner_policy(author: SigningIdentity, consents: Sequence[str], rules: P
                 f"The rules in {rules} don't compile (run `comity policy lint {rules}` for details): {exc}"
             ) from exc
     body = OwnerPolicy(salt=NO_SALT, consents=tuple(entries), rules=text)
-    return author.create_record(
+    return identity.create_record(
         "owner_policy", body, now(), name=OWNER_POLICY_NAME, number=generate_sequence_number()
     )
 
 
-def lint_owner_rules(hand: SigningContext, rules: Path | None) -> list[str]:
+def lint_owner_rules(signing: SigningContext, rules: Path | None) -> list[str]:
     """Warnings about an owner's rules, checked against the taxonomy, policies and members in force.
 
     Raises:
@@ -106,18 +106,20 @@ def lint_owner_rules(hand: SigningContext, rules: Path | None) -> list[str]:
     """
     if rules is None:
         return []
-    file = hand.read_coalition_file()
+    file = signing.read_coalition_file()
     newest = file.epochs[-1]
     require_supported_rules(
         read_rules(rules), select_engine(decode_epoch(newest).engines, ENGINES)[1], str(rules)
     )
-    held = list(get_epoch_policies(file, newest).values())
+    policies = list(get_epoch_policies(file, newest).values())
     names = PolicyNames()
-    if held:
+    if policies:
         # Any policy may class the asset that an owner's rules judge.
-        joint = msgspec.structs.replace(held[0], assets=tuple(rule for body in held for rule in body.assets))
+        merged_policy = msgspec.structs.replace(
+            policies[0], assets=tuple(rule for body in policies for rule in body.assets)
+        )
         names = PolicyNames.from_policy(
-            joint, get_epoch_taxonomy(file, newest), decode_epoch(newest), held[1:]
+            merged_policy, get_epoch_taxonomy(file, newest), decode_epoch(newest), policies[1:]
         )
     return [
         f"{rules}:{problem.line}:{problem.column}: {problem.message}"
@@ -128,19 +130,21 @@ def lint_owner_rules(hand: SigningContext, rules: Path | None) -> list[str]:
 
 
 def _parse_consent(text: str) -> Consent:
-    wanted = (
+    expected_format = (
         "CLASS=live or CLASS=standing:DAYS, such as released=standing:90. Use * as the class to match all"
         " other classes."
     )
     name, _, terms = text.partition("=")
     mode, _, days = terms.partition(":")
     if name != "*" and not matches_type(name, ClassName):
-        raise ConfigError(f"--consent {text!r}: {name!r} is not a valid data class. Expected {wanted}")
+        raise ConfigError(
+            f"--consent {text!r}: {name!r} is not a valid data class. Expected {expected_format}"
+        )
     if mode == "live" and not days:
         return Consent(data_class=name, mode="live")
     if mode == "standing" and days.isdecimal() and 1 <= int(days) <= STANDING_DAYS_MAX:
         return Consent(data_class=name, mode="standing", until=now() + int(days) * DAY_S)
-    raise ConfigError(f"Invalid --consent {text!r}. Expected {wanted}")
+    raise ConfigError(f"Invalid --consent {text!r}. Expected {expected_format}")
 
 
 def convert_record_to_dict(signed: SignedRecord) -> dict[str, Any]:

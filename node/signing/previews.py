@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from comity.attestation.state_machines.tracked_intent import UNDECIDED
+from comity.attestation.state_machines.tracked_intent import UNDECIDED_STATUSES
 from comity.node.client import NodeError
 from comity.node.client.step_schemas import WithdrawalRequest
 from comity.node.node_dir.signing_devices import KeyReference
@@ -20,13 +20,13 @@ from comity.node.node_dir.worker_tokens import list_tokens, revoke_worker_token
 from comity.node.signing.context import SigningContext
 from comity.node.signing.counterparts import list_coalition_contexts
 from comity.node.signing.credentials import sign_revocation
-from comity.protocol.decision_inputs.execution_modes import APART
+from comity.protocol.decision_inputs.execution_modes import ISOLATED_ENVIRONMENTS
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import Realm, matches_type
 
-APART_FOLDER: Final = ".apart"
+PREVIEWS_FOLDER: Final = ".apart"
 """The folder in which Comity's IO managers and `comity exec` keep previews (steps/storage/disk/asset_folder.py)."""
-SEEN_MAX: Final = 64
+LISTED_VERSIONS_MAX: Final = 64
 """Versions that the statement on a preview names."""
 
 
@@ -37,7 +37,7 @@ def build_preview_environment_name(name: str) -> str:
         raise ConfigError(
             f"Invalid preview name {name!r:.80}. Use lowercase letters, digits, and hyphens, such as pr-12."
         )
-    if realm in APART:
+    if realm in ISOLATED_ENVIRONMENTS:
         raise ConfigError(
             f"The name {name} is reserved for an execution mode. Choose a different name for the preview."
         )
@@ -57,14 +57,14 @@ class PassedPreview:
     code: str
 
 
-def require_preview_passed(hand: SigningContext, realm: str) -> PassedPreview:
+def require_preview_passed(signing: SigningContext, realm: str) -> PassedPreview:
     """The versions that the newest code of a preview has made.
 
     Raises:
         ConfigError: nothing was made, something is missing, or something was found wrong. The message lists it.
         NodeError: the node does not answer.
     """
-    reader, member = hand.create_reader_client(), hand.read_config().member
+    reader, member = signing.create_reader_client(), signing.read_config().member
     rows = [row for row in reader.list_intents() if row["member"] == member and row["realm"] == realm]
     by_slots: dict[tuple[str, ...], Any] = {}
     for row in rows:
@@ -78,8 +78,8 @@ def require_preview_passed(hand: SigningContext, realm: str) -> PassedPreview:
         )
     code = str(next(iter(by_slots.values()))["intent"]["body"]["code"]["digest"])
     newest = [request for request in by_slots.values() if request["intent"]["body"]["code"]["digest"] == code]
-    revoked_ones = {row["credential"] for row in reader.list_credentials() if row["state"] == "revoked"}
-    if any(request["intent"]["body"]["credential"] in revoked_ones for request in newest):
+    revoked_ids = {row["credential"] for row in reader.list_credentials() if row["state"] == "revoked"}
+    if any(request["intent"]["body"]["credential"] in revoked_ids for request in newest):
         raise ConfigError(
             f"The preview environment {realm} has ended, so its versions are no longer valid. Start the"
             " preview and run it again."
@@ -96,7 +96,7 @@ def require_preview_passed(hand: SigningContext, realm: str) -> PassedPreview:
             " production runs with."
         )
     return PassedPreview(
-        tuple(work["record"] for work in versions)[:SEEN_MAX],
+        tuple(work["record"] for work in versions)[:LISTED_VERSIONS_MAX],
         tuple(sorted({work["asset"] for work in versions})),
         tuple(sorted(installed)),
         code,
@@ -106,10 +106,10 @@ def require_preview_passed(hand: SigningContext, realm: str) -> PassedPreview:
 def _iter_intent_problems(request: Any) -> Iterable[str]:
     """Why an intent of a preview has not passed."""
     assets = ", ".join(output["asset"] for output in request["intent"]["assets"])
-    promoted = [work for work in request["work"] if work["kind"] == "actuation"]
-    if not promoted:
+    materializations = [work for work in request["work"] if work["kind"] == "actuation"]
+    if not materializations:
         yield f"{assets} was not materialized ({request['intent']['standing']})"
-    for work in promoted:
+    for work in materializations:
         if work["wrong"] is not None:
             yield f"{work['asset']}: {work['wrong']['message']}"
         elif work["state"] != "promoted":
@@ -143,7 +143,7 @@ class PreviewContents:
         return len(sizes), sum(sizes)
 
 
-def find_preview_contents(hand: SigningContext, realm: str, folders: Sequence[Path]) -> PreviewContents:
+def find_preview_contents(signing: SigningContext, realm: str, folders: Sequence[Path]) -> PreviewContents:
     """Find what there is of a preview. Nothing is changed.
 
     Args:
@@ -154,8 +154,8 @@ def find_preview_contents(hand: SigningContext, realm: str, folders: Sequence[Pa
         NodeError: the node does not answer.
     """
     readers, member = (
-        [within.create_reader_client() for within in list_coalition_contexts(hand)],
-        hand.read_config().member,
+        [context.create_reader_client() for context in list_coalition_contexts(signing)],
+        signing.read_config().member,
     )
     paths = [_resolve_preview_folder(folder, realm) for folder in folders]
     return PreviewContents(
@@ -165,7 +165,7 @@ def find_preview_contents(hand: SigningContext, realm: str, folders: Sequence[Pa
             for row in reader.list_credentials()
             if (row["member"], row["realms"]) == (member, [realm]) and row["state"] != "revoked"
         ),
-        workers=tuple(token.name for token in list_tokens(hand.home) if token.realm == realm),
+        workers=tuple(token.name for token in list_tokens(signing.home) if token.realm == realm),
         intents=tuple(
             dict.fromkeys(
                 row["intent"]
@@ -173,7 +173,7 @@ def find_preview_contents(hand: SigningContext, realm: str, folders: Sequence[Pa
                 for row in (*reader.list_waiting_intents(), *reader.list_intents())
                 if row["intent"]
                 and (row["member"], row["realm"]) == (member, realm)
-                and row["standing"] in UNDECIDED
+                and row["standing"] in UNDECIDED_STATUSES
             )
         ),
         folders=tuple(folder for folder in paths if folder.exists()),
@@ -187,7 +187,7 @@ def _resolve_preview_folder(folder: Path, realm: str) -> Path:
             " production."
         )
     path = folder
-    for part in (APART_FOLDER, *realm.split("/")):
+    for part in (PREVIEWS_FOLDER, *realm.split("/")):
         path /= part
         if path.is_symlink():
             raise ConfigError(
@@ -198,7 +198,7 @@ def _resolve_preview_folder(folder: Path, realm: str) -> Path:
 
 
 def tear_down_preview(
-    hand: SigningContext, left: PreviewContents, organization_key: KeyReference | None
+    signing: SigningContext, contents: PreviewContents, organization_key: KeyReference | None
 ) -> None:
     """Revoke the rights of a preview in all coalitions, withdraw its undecided intents, and then delete its data.
 
@@ -208,25 +208,25 @@ def tear_down_preview(
     """
     signed = [
         (
-            within,
-            sign_revocation(within, row["credential"], "preview_ended", organization_key=organization_key),
+            context,
+            sign_revocation(context, row["credential"], "preview_ended", organization_key=organization_key),
         )
-        for within in list_coalition_contexts(hand)
-        for row in within.create_reader_client().list_credentials()
-        if row["credential"] in left.credentials
+        for context in list_coalition_contexts(signing)
+        for row in context.create_reader_client().list_credentials()
+        if row["credential"] in contents.credentials
     ]
-    for coalition_hand, record in signed:
-        coalition_hand.deliver(record, None)
-    for worker in left.workers:
-        revoke_worker_token(hand.home, worker)
-    for intent in left.intents:
+    for coalition_signing, record in signed:
+        coalition_signing.deliver(record, None)
+    for worker in contents.workers:
+        revoke_worker_token(signing.home, worker)
+    for intent in contents.intents:
         try:
-            hand.create_operator_client().with_coalition("").withdraw_intent(WithdrawalRequest(intent))
+            signing.create_operator_client().with_coalition("").withdraw_intent(WithdrawalRequest(intent))
         except NodeError as exc:
             # It was decided in the meantime, or withdrawn with its run.
             if exc.code not in ("intent_decided", "not_found"):
                 raise
-    for folder in left.folders:
+    for folder in contents.folders:
         try:
             shutil.rmtree(folder)
         except OSError as exc:

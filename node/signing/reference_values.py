@@ -14,7 +14,7 @@ from comity.attestation.bundles.engine_ids import ENGINES
 from comity.node.clock import DAY_S
 from comity.node.coalition.epoch_signing import decode_epoch
 from comity.node.node_dir.private_files import read_file
-from comity.node.signing.context import BEFORE_S, SigningContext, now
+from comity.node.signing.context import CLOCK_SKEW_S, SigningContext, now
 from comity.node.signing.credentials import generate_sequence_number
 from comity.protocol.bodies.governance import Endorsement, ReferenceValues
 from comity.protocol.decision_inputs.editions import select_engine
@@ -25,7 +25,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import Digest
 
 
-def list_publisher_warnings(hand: SigningContext, member: str, kind: str | None = None) -> list[str]:
+def list_publisher_warnings(signing: SigningContext, member: str, kind: str | None = None) -> list[str]:
     """Warn if the coalition does not list a member as a publisher, and of what platforms of a kind do not cover.
 
     Raises:
@@ -33,25 +33,25 @@ def list_publisher_warnings(hand: SigningContext, member: str, kind: str | None 
     """
     from comity.attestation.evidence.verifying import list_platform_caveats
 
-    epoch = decode_epoch(hand.read_coalition_file().epochs[-1])
+    epoch = decode_epoch(signing.read_coalition_file().epochs[-1])
     if member in epoch.publishers:
         return list_platform_caveats(kind, select_engine(epoch.engines, ENGINES)[1]) if kind else []
-    listed = f"the coalition doesn't list {member} as a publisher of reference values"
+    problem = f"the coalition doesn't list {member} as a publisher of reference values"
     return [
         (
-            f"Policies can't use this record, because {listed}. Publishers are set with `comity coalition"
+            f"Policies can't use this record, because {problem}. Publishers are set with `comity coalition"
             " new --publisher`."
         )
     ]
 
 
 def sign_reference_values(
-    author: SigningIdentity,
+    identity: SigningIdentity,
     distributions: Sequence[str],
     code: Sequence[str],
     *,
     days: int,
-    seen: Sequence[str] = (),
+    observed_versions: Sequence[str] = (),
     locks: Sequence[str] = (),
     machines: MachineOptions | None = None,
 ) -> SignedRecord:
@@ -75,9 +75,9 @@ def sign_reference_values(
         not_after=now() + days * DAY_S,
         locks=_parse_digests(locks),
     )
-    subject = tuple(sorted(map(bytes.fromhex, seen)))
+    subject = tuple(sorted(map(bytes.fromhex, observed_versions)))
     body = body if machines is None else machines.apply_to(body)
-    return author.create_record(
+    return identity.create_record(
         "reference_values", body, now(), subject=subject, name="contexts", number=generate_sequence_number()
     )
 
@@ -123,7 +123,7 @@ def _read_root_certificates(path: Path) -> list[bytes]:
     return list(roots)
 
 
-def sign_endorsement(author: SigningIdentity, kind: Hardware, path: Path, days: int) -> SignedRecord:
+def sign_endorsement(identity: SigningIdentity, kind: Hardware, path: Path, days: int) -> SignedRecord:
     """Sign a maker's file, so that every member holds it.
 
     Raises:
@@ -143,8 +143,10 @@ def sign_endorsement(author: SigningIdentity, kind: Hardware, path: Path, days: 
             " from the file."
         )
     at, media_type = now(), "application/octet-stream"
-    body = Endorsement(NO_SALT, kind, media_type, data, not_before=at - BEFORE_S, not_after=at + days * DAY_S)
-    return author.create_record("endorsement", body, at)
+    body = Endorsement(
+        NO_SALT, kind, media_type, data, not_before=at - CLOCK_SKEW_S, not_after=at + days * DAY_S
+    )
+    return identity.create_record("endorsement", body, at)
 
 
 def _parse_digests(texts: Sequence[str]) -> tuple[bytes, ...]:
@@ -156,15 +158,15 @@ def _parse_digests(texts: Sequence[str]) -> tuple[bytes, ...]:
         raise ConfigError("Each measurement must be a digest of 64 hex digits.") from exc
 
 
-def fetch_intent_evidence(hand: SigningContext, intent: str) -> dict[str, Any]:
+def fetch_intent_evidence(signing: SigningContext, intent: str) -> dict[str, Any]:
     """The evidence of an intent, as the node shows it.
 
     Raises:
         ConfigError: there is no evidence.
         NodeError: the node does not answer, or does not know the intent.
     """
-    shown: Any = hand.create_reader_client().get_intent(hand.resolve_record_id(intent, "intent"))
-    evidence: Any = shown.get("evidence") or []
+    details: Any = signing.create_reader_client().get_intent(signing.resolve_record_id(intent, "intent"))
+    evidence: Any = details.get("evidence") or []
     if not evidence:
         raise ConfigError(
             f"Intent {intent[:16]} has no evidence about where it ran, so there are no measurements to copy."

@@ -22,7 +22,7 @@ from comity.protocol.serialization.name_escaping import AssetPartitionKey, parse
 
 STEP_BYTES_MAX: Final = 4 * 1_048_576
 """The longest step, as JSON, that the local API accepts."""
-NO_CODE: Final = sha256(b"").hex()
+EMPTY_CODE_DIGEST: Final = sha256(b"").hex()
 """The digest of the code of a step if only its outputs are known."""
 
 
@@ -31,7 +31,7 @@ class StepOptions:
     """The options of a command that describe a step. An asset may name its partition: `orders@2026-01-01`.
 
     Attributes:
-        reversible, isolates: what the store of the outputs can do (`OutputForm`). If None, the file decides for its own
+        reversible, isolates: what the store of the outputs can do (`OutputSpec`). If None, the file decides for its own
             outputs. Outputs that only an option names are treated as in a store of versions.
     """
 
@@ -48,56 +48,56 @@ class StepOptions:
     isolates: bool | None = None
 
 
-def build_step_request(file: Path | None, words: StepOptions) -> StepRequest:
+def build_step_request(file: Path | None, options: StepOptions) -> StepRequest:
     """The step in a file, completed by the options, or a step from the options alone.
 
     Raises:
         ConfigError: neither the file nor the options name an output, or the file is not a step.
     """
     if file is None:
-        form = StepRequest(
-            orchestrator="comity", run="explain", step="explain", job="", code=NO_CODE, outputs=[]
+        request = StepRequest(
+            orchestrator="comity", run="explain", step="explain", job="", code=EMPTY_CODE_DIGEST, outputs=[]
         )
     else:
         data, _ = read_file(file, STEP_BYTES_MAX)
         try:
-            form = msgspec.json.decode(data, type=StepRequest)
+            request = msgspec.json.decode(data, type=StepRequest)
         except msgspec.DecodeError as exc:
             raise ConfigError(f"{file} is not a valid step request for the local API: {exc}") from exc
-    columns = list(words.columns) if words.columns else None
-    named = [
-        OutputSpec(asset, key or words.partition, columns, reversible=True, isolates=True)
-        for asset, key in map(parse_asset_argument, words.assets)
+    columns = list(options.columns) if options.columns else None
+    option_outputs = [
+        OutputSpec(asset, key or options.partition, columns, reversible=True, isolates=True)
+        for asset, key in map(parse_asset_argument, options.assets)
     ]
-    outputs = [_apply_store_options(output, words) for output in (*form.outputs, *named)]
+    outputs = [_apply_store_options(output, options) for output in (*request.outputs, *option_outputs)]
     if not outputs:
         raise ConfigError("The step has no outputs. Specify one with --asset ASSET, or use --step FILE.")
-    ticket, run, job = form.ticket, words.run, words.job
-    if words.ticket is not None:
-        data = read_file(words.ticket, RECORD_BYTES_MAX)[0]
+    ticket, run, job = request.ticket, options.run, options.job
+    if options.ticket is not None:
+        data = read_file(options.ticket, RECORD_BYTES_MAX)[0]
         ticket = base64.b64encode(data).decode()
-        signed = decode_expected_body(
-            parse_signed_record(data, str(words.ticket)), LaunchTicket, "a launch ticket"
+        ticket_body = decode_expected_body(
+            parse_signed_record(data, str(options.ticket)), LaunchTicket, "a launch ticket"
         )
-        run, job = run or signed.run, job or signed.job
+        run, job = run or ticket_body.run, job or ticket_body.job
     return dataclasses.replace(
-        form,
-        run=run or form.run,
-        job=job or form.job,
+        request,
+        run=run or request.run,
+        job=job or request.job,
         outputs=outputs,
-        inputs=[*form.inputs, *(InputSpec(*parse_asset_argument(text)) for text in words.inputs)],
-        purpose=words.purpose or form.purpose,
-        credential=words.credential or form.credential,
+        inputs=[*request.inputs, *(InputSpec(*parse_asset_argument(text)) for text in options.inputs)],
+        purpose=options.purpose or request.purpose,
+        credential=options.credential or request.credential,
         ticket=ticket,
         wait_s=0.0,
     )
 
 
-def _apply_store_options(output: OutputSpec, words: StepOptions) -> OutputSpec:
+def _apply_store_options(output: OutputSpec, options: StepOptions) -> OutputSpec:
     return dataclasses.replace(
         output,
-        reversible=output.reversible if words.reversible is None else words.reversible,
-        isolates=output.isolates if words.isolates is None else words.isolates,
+        reversible=output.reversible if options.reversible is None else options.reversible,
+        isolates=output.isolates if options.isolates is None else options.isolates,
     )
 
 

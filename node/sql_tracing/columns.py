@@ -8,11 +8,11 @@ from typing import Final, TypeAlias
 
 ALL_COLUMNS: Final = "*"
 """Among the sources of a column: it may be made from any column of any input."""
-MARK: Final = "comity__"
+PLACEHOLDER_PREFIX: Final = "comity__"
 """Begins the names that stand for something else while a query is read."""
-MACRO: Final = f"{MARK}macro"
+MACRO_PLACEHOLDER: Final = f"{PLACEHOLDER_PREFIX}macro"
 """A function that stands for a macro in a forecast. Its arguments may be columns, and it may write a list of them."""
-UNNAMED: Final = f"{MARK}unnamed"
+UNNAMED_PREFIX: Final = f"{PLACEHOLDER_PREFIX}unnamed"
 """Begins the name of a column whose real name is not known."""
 ColumnLookup: TypeAlias = Callable[[tuple[str, ...], str], Sequence[str] | None]
 """Gives the columns of a table, or None. It gets the parts of the table's name in lower case, and the table as SQL."""
@@ -30,4 +30,4 @@ class SqlSources:
 
     columns: Sequence[tuple[str, frozenset[str]]]
     complete: bool = True
-    is_read: bool = True
+    is_parsed: bool = True

@@ -10,41 +10,50 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Final
 
-from comity.node.sql_tracing.columns import ALL_COLUMNS, MACRO, MARK, UNNAMED, SqlSources
+from comity.node.sql_tracing.columns import (
+    ALL_COLUMNS,
+    MACRO_PLACEHOLDER,
+    PLACEHOLDER_PREFIX,
+    UNNAMED_PREFIX,
+    SqlSources,
+)
 from comity.node.sql_tracing.sources import trace_column_sources
 
-MODELS_KEPT_MAX: Final = 4_096
+CACHED_MODELS_MAX: Final = 4_096
 """Queries whose sources are cached: a process asks for the same models at each launch."""
 
 _CALL: Final = r"(?:(?!\}\}).)*\}\}"
 _ARGUMENTS: Final = r"""(?:"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|(?!\}\})[^"'])*\}\}"""
 """Like `_CALL`, but skips strings, because a hook contains Jinja of its own."""
-_SILENT: Final = re.compile(r"\{#.*?#\}|\{\{-?\s*config\s*\(" + f"(?:{_ARGUMENTS}|{_CALL})", re.DOTALL)
+_NO_OUTPUT_JINJA: Final = re.compile(
+    r"\{#.*?#\}|\{\{-?\s*config\s*\(" + f"(?:{_ARGUMENTS}|{_CALL})", re.DOTALL
+)
 _BLOCK: Final = re.compile(r"\{%.*?%\}", re.DOTALL)
 _TABLE: Final = re.compile(r"\{\{-?\s*(?:ref|source|this)\b" + _CALL, re.DOTALL)
 _NAME: Final = re.compile(r"(\bas\s+)\w*(?:\{\{" + _CALL + r"\w*)+", re.DOTALL | re.IGNORECASE)
 _MACRO: Final = re.compile(r"\{\{" + _CALL, re.DOTALL)
-_TEXT: Final = re.compile(r"""'[^']*'|"[^"]*\"""")
+_STRING_LITERAL: Final = re.compile(r"""'[^']*'|"[^"]*\"""")
 
 
 def replace_jinja(code: str) -> str:
     """Return a model's code as plain SQL, with placeholders for its macros and generated names."""
     plain = _BLOCK.sub(" ", _replace_references(code))
     return _MACRO.sub(
-        _format_macro_placeholder, _NAME.sub(lambda match: f"{match[1]}{UNNAMED}{match.start()}x", plain)
+        _format_macro_placeholder,
+        _NAME.sub(lambda match: f"{match[1]}{UNNAMED_PREFIX}{match.start()}x", plain),
     )
 
 
 def _replace_references(code: str) -> str:
-    return _TABLE.sub(_format_table_placeholder, _SILENT.sub(" ", code))
+    return _TABLE.sub(_format_table_placeholder, _NO_OUTPUT_JINJA.sub(" ", code))
 
 
-@lru_cache(maxsize=MODELS_KEPT_MAX)
+@lru_cache(maxsize=CACHED_MODELS_MAX)
 def predict_column_sources(code: str, dialect: str) -> SqlSources:
     """The sources in the query of a model, compiled or with Jinja."""
     sql = replace_jinja(code)
     sources = trace_column_sources(sql, dialect)
-    if sources.is_read or sql != _replace_references(code):
+    if sources.is_parsed or sql != _replace_references(code):
         return sources
     # The database may understand what sqlglot does not. Any word may then be the name of a column.
     words = sorted(set(re.findall(r"[^\W\d]\w*", sql.lower())))
@@ -53,33 +62,36 @@ def predict_column_sources(code: str, dialect: str) -> SqlSources:
 
 def _format_table_placeholder(call: re.Match[str]) -> str:
     """A table under its last name, which the query may use without an alias."""
-    names = [text[1:-1] for text in _TEXT.findall(call[0].partition("=")[0])]
-    return f'{MARK}schema."{names[-1] if names else "this"}"'
+    names = [text[1:-1] for text in _STRING_LITERAL.findall(call[0].partition("=")[0])]
+    return f'{PLACEHOLDER_PREFIX}schema."{names[-1] if names else "this"}"'
 
 
 def _format_macro_placeholder(macro: re.Match[str]) -> str:
     """A macro as a function of every name in the texts that it is given."""
-    names: list[str] = re.findall(r"(?:\w+\.)?\w+", " ".join(_TEXT.findall(macro[0])))
-    return f"{MACRO}({', '.join(map(_quote_identifier, names))})"
+    names: list[str] = re.findall(r"(?:\w+\.)?\w+", " ".join(_STRING_LITERAL.findall(macro[0])))
+    return f"{MACRO_PLACEHOLDER}({', '.join(map(_quote_identifier, names))})"
 
 
 def _quote_identifier(name: str) -> str:
     return ".".join(f'"{part}"' for part in name.split("."))
 
 
-def compute_transitive_sources(steps: Sequence[Mapping[str, frozenset[str]]]) -> dict[str, list[str]]:
+def compute_transitive_sources(queries: Sequence[Mapping[str, frozenset[str]]]) -> dict[str, list[str]]:
     """By column of some queries that read each other: the columns under other names that it is made from."""
     sources: dict[str, list[str]] = {}
-    for name in {name for step in steps for name in step}:
+    for name in {name for query in queries for name in query}:
         reached = {(name, -1)}
-        waiting = list(reached)
-        while waiting:
-            read, reader = waiting.pop()
+        pending = list(reached)
+        while pending:
+            column, reader_index = pending.pop()
             # A query does not read its own result.
             more = {
-                (source, at) for at, step in enumerate(steps) if at != reader for source in step.get(read, ())
+                (source, index)
+                for index, query in enumerate(queries)
+                if index != reader_index
+                for source in query.get(column, ())
             }
-            waiting += more - reached
+            pending += more - reached
             reached |= more
         if others := sorted({source for source, _ in reached} - {name}):
             sources[name] = others

@@ -18,8 +18,8 @@ from comity.node.sql_tracing.dbt_forecast import compute_transitive_sources, pre
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import escape_asset_name
 
-_TABLES: Final = ("model", "seed", "snapshot", "source")
-_BUILT_ANEW: Final = ("table", "view", "seed", "ephemeral", "external")
+_TABLE_RESOURCE_TYPES: Final = ("model", "seed", "snapshot", "source")
+_FULL_REBUILD_MATERIALIZATIONS: Final = ("table", "view", "seed", "ephemeral", "external")
 
 
 class _DagsterMeta(msgspec.Struct, frozen=True):
@@ -66,7 +66,7 @@ class _ManifestNode(msgspec.Struct, frozen=True):
 
     @property
     def is_table(self) -> bool:
-        return self.resource_type in _TABLES and self.config.materialized != "ephemeral"
+        return self.resource_type in _TABLE_RESOURCE_TYPES and self.config.materialized != "ephemeral"
 
 
 class DbtComityMeta(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -102,7 +102,7 @@ class DbtTable:
     columns: Mapping[str, Mapping[str, Any]]
     contract: bool
     types: Mapping[str, str]
-    described: Callable[[], DbtColumns] = field(compare=False)
+    load_columns: Callable[[], DbtColumns] = field(compare=False)
 
 
 def list_dbt_tables(manifest: object) -> list[DbtTable]:
@@ -112,8 +112,8 @@ def list_dbt_tables(manifest: object) -> list[DbtTable]:
         ConfigError: this is not a manifest of dbt.
     """
     try:
-        read = msgspec.convert(manifest, _Manifest)
-        nodes = read.nodes | read.sources | (read.functions or {})
+        parsed_manifest = msgspec.convert(manifest, _Manifest)
+        nodes = parsed_manifest.nodes | parsed_manifest.sources | (parsed_manifest.functions or {})
         keys = {unique_id: _compute_asset_key(node) for unique_id, node in nodes.items() if node.is_table}
     except msgspec.ValidationError as exc:
         raise ConfigError(f"Invalid dbt manifest: {exc}") from exc
@@ -126,7 +126,7 @@ def list_dbt_tables(manifest: object) -> list[DbtTable]:
             columns={name: _get_meta(column) for name, column in nodes[unique_id].columns.items()},
             contract=(nodes[unique_id].config.contract or _Contract()).enforced,
             types={n: column.data_type for n, column in nodes[unique_id].columns.items() if column.data_type},
-            described=partial(read_dbt_columns, cast("Mapping[str, Any]", manifest), unique_id),
+            load_columns=partial(read_dbt_columns, cast("Mapping[str, Any]", manifest), unique_id),
         )
         for unique_id, key in keys.items()
     ]
@@ -156,23 +156,25 @@ def read_dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
         ConfigError: `meta.comity` of a column does not name a class.
     """
     nodes: dict[str, _ManifestNode] = {}
-    waiting = [unique_id]
+    pending = [unique_id]
     try:
-        while waiting:
-            node_id = waiting.pop()
+        while pending:
+            node_id = pending.pop()
             raw = manifest["nodes"].get(node_id) or manifest["sources"].get(node_id)
             if raw is None or node_id in nodes:
                 continue
             if node_id == unique_id or raw.get("config", {}).get("materialized") == "ephemeral":
                 nodes[node_id] = msgspec.convert(raw, _ManifestNode)
-                waiting += nodes[node_id].depends_on.nodes
-        stated = {
+                pending += nodes[node_id].depends_on.nodes
+        comity_meta = {
             name: _get_meta(column).get("comity")
             for node in nodes.values()
             for name, column in node.columns.items()
         }
         classes = {
-            name: msgspec.convert(meta, DbtComityMeta).data_class for name, meta in stated.items() if meta
+            name: msgspec.convert(meta, DbtComityMeta).data_class
+            for name, meta in comity_meta.items()
+            if meta
         }
     except msgspec.ValidationError as exc:
         problem = (
@@ -203,18 +205,18 @@ def _trace_snapshot_columns(node: _ManifestNode) -> dict[str, frozenset[str]]:
         for setting in (config.unique_key, config.updated_at)
     )
     added = {"dbt_scd_id": key | time, "dbt_updated_at": time, "dbt_valid_from": time, "dbt_valid_to": time}
-    return {(renamed.get(name) or name).lower(): read for name, read in added.items()}
+    return {(renamed.get(name) or name).lower(): sources for name, sources in added.items()}
 
 
 def find_dbt_ancestors(manifest: Mapping[str, Any], parents: Sequence[str]) -> set[str]:
     """The unique ids of some nodes, and of all that they read over any number of steps, also through functions."""
-    ancestors, waiting = set(parents), list(parents)
-    while waiting:
-        unique_id = waiting.pop()
+    ancestors, pending = set(parents), list(parents)
+    while pending:
+        unique_id = pending.pop()
         section: Any = manifest.get("functions" if unique_id.startswith("function.") else "nodes") or {}
         more = set(section.get(unique_id, {}).get("depends_on", {}).get("nodes", ())) - ancestors
         ancestors |= more
-        waiting += more
+        pending += more
     return ancestors
 
 
@@ -223,20 +225,22 @@ def may_retain_older_rows(manifest: Mapping[str, Any], unique_id: str) -> bool:
     raw: Any = manifest["nodes"].get(unique_id) or {}
     config: Any = raw.get("config", {})
     kind = config.get("materialized", "table")
-    return kind not in _BUILT_ANEW and not (kind == "incremental" and config.get("full_refresh") is True)
+    return kind not in _FULL_REBUILD_MATERIALIZATIONS and not (
+        kind == "incremental" and config.get("full_refresh") is True
+    )
 
 
 def get_dbt_subject_column(manifest: Mapping[str, Any], unique_id: str) -> object:
     """The column of subjects that `meta.comity` of a model names, or None. Such a model is refused."""
     raw: Any = manifest["nodes"].get(unique_id) or {}
     meta: Any = raw.get("config", {}).get("meta") or raw.get("meta") or {}
-    stated: Any = meta.get("comity")
-    return cast("dict[str, object]", stated).get("subject") if isinstance(stated, dict) else None
+    comity_meta: Any = meta.get("comity")
+    return cast("dict[str, object]", comity_meta).get("subject") if isinstance(comity_meta, dict) else None
 
 
-def _get_meta(described: _ManifestNode | _Column) -> dict[str, Any]:
+def _get_meta(node_or_column: _ManifestNode | _Column) -> dict[str, Any]:
     """The metadata in the configuration, or else that beside it, which dbt wrote alone before 1.10."""
-    return (described.config.meta if described.config else None) or described.meta or {}
+    return (node_or_column.config.meta if node_or_column.config else None) or node_or_column.meta or {}
 
 
 def _compute_asset_key(node: _ManifestNode) -> tuple[str, ...]:
@@ -252,9 +256,9 @@ def _compute_asset_key(node: _ManifestNode) -> tuple[str, ...]:
 
 
 def _iter_parent_tables(node: _ManifestNode, nodes: Mapping[str, _ManifestNode]) -> Iterator[str]:
-    waiting, seen = list(node.depends_on.nodes), set[str]()
-    while waiting:
-        unique_id = waiting.pop(0)
+    pending, seen = list(node.depends_on.nodes), set[str]()
+    while pending:
+        unique_id = pending.pop(0)
         parent = nodes.get(unique_id)
         if parent is None or unique_id in seen:
             continue
@@ -262,4 +266,4 @@ def _iter_parent_tables(node: _ManifestNode, nodes: Mapping[str, _ManifestNode])
         if parent.is_table:
             yield unique_id
         else:
-            waiting += parent.depends_on.nodes
+            pending += parent.depends_on.nodes

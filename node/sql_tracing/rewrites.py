@@ -11,12 +11,12 @@ from collections import Counter
 from collections.abc import Container, Iterable
 from typing import Any, Final
 
-from comity.node.sql_tracing.columns import MACRO, MARK, UNNAMED
+from comity.node.sql_tracing.columns import MACRO_PLACEHOLDER, PLACEHOLDER_PREFIX, UNNAMED_PREFIX
 from comity.node.sql_tracing.tables import exp, find_referenced_cte, list_union_branches, scopes
 
-PERHAPS: Final = f"{MARK}perhaps"
+TENTATIVE_TABLE: Final = f"{PLACEHOLDER_PREFIX}perhaps"
 """The table of a column that counts only in a forecast: an unknown table may have it."""
-_WITHOUT_VALUES: Final = (
+_NON_VALUE_CLAUSES: Final = (
     "where",
     "group",
     "having",
@@ -36,7 +36,7 @@ class AmbiguousLineageError(Exception):
 
 def make_unknown_column() -> Any:
     """A column that no table has."""
-    return exp.column("doubt", table=f"{MARK}doubt")
+    return exp.column("doubt", table=f"{PLACEHOLDER_PREFIX}doubt")
 
 
 def strip_duplicate_suffix(name: str) -> str:
@@ -44,27 +44,27 @@ def strip_duplicate_suffix(name: str) -> str:
     return re.sub(r"([_:][0-9]+)+$", "", name.lower())
 
 
-def _add_sources(item: Any, more: Iterable[Any]) -> None:
+def _add_sources(item: Any, extra_sources: Iterable[Any]) -> None:
     """Give further sources to a column that has an alias."""
-    item.set("this", exp.Tuple(expressions=[item.this, *more]))
+    item.set("this", exp.Tuple(expressions=[item.this, *extra_sources]))
 
 
 def simplify_query(tree: Any, dialect: str) -> Any:
     """A query in lower case, without the parts that pass no values on, and with a name for each column."""
     for name in tree.find_all(exp.Identifier):
-        name.meta[MARK] = name.name
+        name.meta[PLACEHOLDER_PREFIX] = name.name
         name.set("this", name.name.lower())
     for pivot in reversed(list(tree.find_all(exp.Pivot))):
         tree = _replace_unpivot(tree, pivot)
     for query in list(tree.find_all(exp.Select, exp.SetOperation, exp.Subquery)):
-        for key in _WITHOUT_VALUES:
+        for key in _NON_VALUE_CLAUSES:
             query.set(key, None)
     for join in list(tree.find_all(exp.Join)):
         join.set("on", None)
     for select in list(tree.find_all(exp.Select)):
         select.set(
             "expressions",
-            [_name_select_item(column, at, dialect) for at, column in enumerate(select.selects)],
+            [_name_select_item(column, index, dialect) for index, column in enumerate(select.selects)],
         )
     for part in reversed(list(tree.find_all(exp.Count, exp.Exists, exp.Window))):
         # `count(COLUMNS(*))` is many columns.
@@ -82,7 +82,7 @@ def simplify_query(tree: Any, dialect: str) -> Any:
     return tree
 
 
-def _name_select_item(item: Any, place: int, dialect: str) -> Any:
+def _name_select_item(item: Any, index: int, dialect: str) -> Any:
     if isinstance(item, exp.Columns) and isinstance(item.this, exp.Star):
         return item.this
     if _is_macro(item):
@@ -91,19 +91,19 @@ def _name_select_item(item: Any, place: int, dialect: str) -> Any:
         return item
     has_name = isinstance(item, exp.Column) or (dialect == "postgres" and isinstance(item, exp.Cast))
     name = item.output_name if has_name else ""
-    return exp.Alias(this=item, alias=exp.to_identifier(name or f"{UNNAMED}{place}x"))
+    return exp.Alias(this=item, alias=exp.to_identifier(name or f"{UNNAMED_PREFIX}{index}x"))
 
 
 def _is_macro(part: Any) -> bool:
-    return isinstance(part, exp.Anonymous) and part.name == MACRO
+    return isinstance(part, exp.Anonymous) and part.name == MACRO_PLACEHOLDER
 
 
 def _convert_receiver_to_column(dot: Any) -> None:
     """Make a column of the `name` in `name.upper()`. sqlglot takes it for a schema."""
     if not isinstance(dot.this, exp.Identifier):
         return
-    for above in _iter_ancestors(dot):
-        if isinstance(above, exp.Lambda) and dot.this.name in (name.name for name in above.expressions):
+    for ancestor in _iter_ancestors(dot):
+        if isinstance(ancestor, exp.Lambda) and dot.this.name in (name.name for name in ancestor.expressions):
             return
     if isinstance(dot.expression, exp.Identifier):
         dot.replace(exp.column(dot.expression.name, table=dot.this.name))
@@ -131,9 +131,11 @@ def _replace_unpivot(tree: Any, pivot: Any) -> Any:
     is_plain = len(source.args.get("pivots") or ()) == is_clause and not source.args.get("joins")
     if not is_plain or any(part.find(exp.Star, exp.Columns, exp.PositionalColumn) for part in items):
         return tree
-    read = [column for part in items for column in part.find_all(exp.Column)]
-    values = [exp.alias_(exp.Tuple(expressions=[ref.copy() for ref in read]), name) for name in names[1:]]
-    star = exp.Star(except_=[exp.column(ref.name) for ref in read])
+    source_columns = [column for part in items for column in part.find_all(exp.Column)]
+    values = [
+        exp.alias_(exp.Tuple(expressions=[ref.copy() for ref in source_columns]), name) for name in names[1:]
+    ]
+    star = exp.Star(except_=[exp.column(ref.name) for ref in source_columns])
     inner = source.copy()
     inner.set("pivots", None)
     select = exp.Select(
@@ -159,18 +161,18 @@ def rewrite_before_qualifying(tree: Any, dialect: str, columns: Container[str]) 
     """
     if tree.find(exp.Pivot, exp.Describe, exp.Summarize) or not isinstance(tree, exp.Query):
         raise AmbiguousLineageError
-    by_place = any(not union.args.get("by_name") for union in tree.find_all(exp.SetOperation)) or any(
+    by_position = any(not union.args.get("by_name") for union in tree.find_all(exp.SetOperation)) or any(
         alias.columns and isinstance(alias.parent, (exp.CTE, exp.Subquery))
         for alias in tree.find_all(exp.TableAlias)
     )
     for select in list(tree.find_all(exp.Select)):
-        _require_unambiguous_stars(select, by_place=by_place)
+        _require_unambiguous_stars(select, by_position=by_position)
         for item in (column for column in select.selects if isinstance(column, exp.Alias)):
             parts = list(scopes.find_all_in_scope(item, (exp.Star, exp.Columns)))
-            is_one = dialect == "postgres" and not item.alias.startswith(UNNAMED)
-            if not is_one and not all(map(_is_unpacked, parts)):
+            is_single_column = dialect == "postgres" and not item.alias.startswith(UNNAMED_PREFIX)
+            if not is_single_column and not all(map(_is_unpacked, parts)):
                 raise AmbiguousLineageError
-            if _may_expand_to_several_columns(item, dialect) and item.alias.startswith(UNNAMED):
+            if _may_expand_to_several_columns(item, dialect) and item.alias.startswith(UNNAMED_PREFIX):
                 raise AmbiguousLineageError
     for part in list(tree.find_all(exp.SetOperation, exp.Subquery)):
         if isinstance(part, exp.Subquery) and isinstance(part.this, exp.Table) and part.alias:
@@ -197,8 +199,8 @@ def _may_expand_to_several_columns(item: Any, dialect: str) -> bool:
     )
 
 
-def _require_unambiguous_stars(select: Any, *, by_place: bool) -> None:
-    """Raise `UnsureError` if sqlglot may expand the stars of a query otherwise than the database does."""
+def _require_unambiguous_stars(select: Any, *, by_position: bool) -> None:
+    """Raise `AmbiguousLineageError` if sqlglot may expand the stars of a query otherwise than the database does."""
     items = [part for part in select.selects if not isinstance(part, exp.Alias)]
     stars = [part.find(exp.Star) for part in items]
     tables, joins = [part.text("table") for part in items], list(scopes.find_all_in_scope(select, exp.Join))
@@ -208,7 +210,7 @@ def _require_unambiguous_stars(select: Any, *, by_place: bool) -> None:
     if "" in tables and joins:
         is_in_order = all(isinstance(part.this, exp.Table) for part in (select.args["from_"], *joins))
         is_merged = any(join.args.get("using") or join.method == "NATURAL" for join in joins)
-        if by_place and (is_merged or not is_in_order):
+        if by_position and (is_merged or not is_in_order):
             raise AmbiguousLineageError
         if is_merged and any(option.arg_key != "except_" for option in options):
             raise AmbiguousLineageError
@@ -238,9 +240,13 @@ def _mark_hidden_column_reads(tree: Any, columns: Container[str]) -> None:
             part.replace(exp.column(part.name))
         elif isinstance(part, exp.Lambda):
             # sqlglot also takes the JSON operator in `upper(doc -> 'a')` for a lambda.
-            used = {word.name for word in part.this.find_all(exp.Identifier)} - aliases
-            read = [word.name for word in part.expressions if word.name in columns or word.name not in used]
-            part.set("this", exp.Tuple(expressions=[part.this, *map(exp.column, read)]))
+            used = {identifier.name for identifier in part.this.find_all(exp.Identifier)} - aliases
+            source_columns = [
+                identifier.name
+                for identifier in part.expressions
+                if identifier.name in columns or identifier.name not in used
+            ]
+            part.set("this", exp.Tuple(expressions=[part.this, *map(exp.column, source_columns)]))
         elif isinstance(part, exp.Func) and not any(part.args.values()):
             # A column may have a name such as `current_user`.
             name = part.sql_name().lower()
@@ -248,7 +254,7 @@ def _mark_hidden_column_reads(tree: Any, columns: Container[str]) -> None:
                 part.replace(exp.column(name))
 
 
-def rewrite_after_qualifying(tree: Any, dialect: str, unique: Container[str]) -> None:
+def rewrite_after_qualifying(tree: Any, dialect: str, unique_aliases: Container[str]) -> None:
     """Complete a query whose stars are expanded, and whose columns have the names of their tables.
 
     Args:
@@ -260,12 +266,14 @@ def rewrite_after_qualifying(tree: Any, dialect: str, unique: Container[str]) ->
     for select in tree.find_all(exp.Select):
         select.set("expressions", [_ensure_alias(column) for column in select.selects])
     for select in reversed(list(tree.find_all(exp.Select))):
-        _resolve_lateral_aliases(select, unique)
+        _resolve_lateral_aliases(select, unique_aliases)
         if select is not tree:
             _mark_shadowed_columns(select, dialect)
     for part in list(tree.find_all(exp.Column, exp.TableColumn)):
         if not part.text("table"):
-            part.replace(exp.column(part.name, PERHAPS) if _is_macro(part.parent) else make_unknown_column())
+            part.replace(
+                exp.column(part.name, TENTATIVE_TABLE) if _is_macro(part.parent) else make_unknown_column()
+            )
         elif part.text("db"):
             part.replace(exp.column(part.name, part.table))
     for union in reversed(list(tree.find_all(exp.SetOperation))):
@@ -273,7 +281,7 @@ def rewrite_after_qualifying(tree: Any, dialect: str, unique: Container[str]) ->
     for table in list(tree.find_all(exp.Table)):
         # sqlglot follows only one round of a recursion.
         if (cte := find_referenced_cte(table)) is not None and any(
-            above is cte for above in _iter_ancestors(table)
+            ancestor is cte for ancestor in _iter_ancestors(table)
         ):
             for item in list_union_branches(cte.this)[0].selects:
                 _add_sources(item, [make_unknown_column()])
@@ -287,17 +295,19 @@ def _ensure_alias(item: Any) -> Any:
     return exp.Alias(this=item, alias=exp.to_identifier(item.alias_or_name))
 
 
-def _resolve_lateral_aliases(select: Any, unique: Container[str]) -> None:
+def _resolve_lateral_aliases(select: Any, unique_aliases: Container[str]) -> None:
     """Resolve the names of earlier columns of the same SELECT, as in `SELECT a AS b, b + 1`."""
     earlier: dict[str, Any] = {}
     for item in select.selects:
         for column in list(scopes.find_all_in_scope(item, exp.Column)):
-            meant = None if column.table or column.name not in unique else earlier.get(column.name)
-            if meant is not None and not meant.find(exp.Query, exp.TableColumn):
-                read = {(source.table, source.name) for source in meant.find_all(exp.Column)}
-                read.add((PERHAPS, column.name))
+            aliased_item = (
+                None if column.table or column.name not in unique_aliases else earlier.get(column.name)
+            )
+            if aliased_item is not None and not aliased_item.find(exp.Query, exp.TableColumn):
+                source_columns = {(source.table, source.name) for source in aliased_item.find_all(exp.Column)}
+                source_columns.add((TENTATIVE_TABLE, column.name))
                 column.replace(
-                    exp.Tuple(expressions=[exp.column(name, table or None) for table, name in read])
+                    exp.Tuple(expressions=[exp.column(name, table or None) for table, name in source_columns])
                 )
         earlier[item.alias] = item
 
@@ -309,23 +319,23 @@ def _mark_shadowed_columns(select: Any, dialect: str) -> None:
         for name, count in Counter[str](select.named_selects).items()
         if count > 1
     }
-    spread: list[Any] = []
+    expanded_sources: list[Any] = []
     for item in select.selects:
-        is_spread = _may_expand_to_several_columns(item, dialect)
-        read = (
+        is_expanded = _may_expand_to_several_columns(item, dialect)
+        source_columns = (
             [make_unknown_column()]
             if item.find(exp.Query, exp.TableColumn)
             else list(item.find_all(exp.Column))
         )
         if strip_duplicate_suffix(item.alias) in repeated:
             _add_sources(item, [make_unknown_column()])
-        elif spread:
-            _add_sources(item, [column.copy() for column in spread])
-        spread += read if is_spread else ()
+        elif expanded_sources:
+            _add_sources(item, [column.copy() for column in expanded_sources])
+        expanded_sources += source_columns if is_expanded else ()
 
 
 def _align_union_columns(union: Any) -> None:
-    """Give both sides of a union the same order of columns, or raise `UnsureError`. sqlglot pairs them by place."""
+    """Give both sides of a union the same order of columns, or raise `AmbiguousLineageError`. sqlglot pairs them by place."""
     sides = list_union_branches(union.this), list_union_branches(union.expression)
     if not all(isinstance(query, exp.Select) for side in sides for query in side):
         raise AmbiguousLineageError
@@ -334,7 +344,9 @@ def _align_union_columns(union: Any) -> None:
         if len(left) != len(right):
             raise AmbiguousLineageError
         return
-    if any(len(set(names)) < len(names) for names in (left, right)) or UNNAMED in " ".join(left + right):
+    if any(len(set(names)) < len(names) for names in (left, right)) or UNNAMED_PREFIX in " ".join(
+        left + right
+    ):
         raise AmbiguousLineageError
     for side, names in zip(sides, (left, right), strict=True):
         for select in side:

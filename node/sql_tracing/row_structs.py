@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Container
 from typing import Any, Final
 
-from comity.node.sql_tracing.columns import MARK, UNNAMED
+from comity.node.sql_tracing.columns import PLACEHOLDER_PREFIX, UNNAMED_PREFIX
 from comity.node.sql_tracing.rewrites import strip_duplicate_suffix
 from comity.node.sql_tracing.tables import exp, find_referenced_cte, scopes
 
@@ -57,7 +57,7 @@ def _is_plain_unnest(node: Any) -> bool:
     """Return whether a node is a select item `unnest(x)`, with no alias and no option such as `recursive`."""
     if not isinstance(node, exp.Explode) or node.expressions:
         return False
-    return isinstance(node.parent, exp.Alias) and bool(node.parent.alias.startswith(UNNAMED))
+    return isinstance(node.parent, exp.Alias) and bool(node.parent.alias.startswith(UNNAMED_PREFIX))
 
 
 def _include_wrappers(node: Any) -> Any:
@@ -103,8 +103,10 @@ def _find_row_alias(call: Any, tree: Any, table_columns: Container[str]) -> str:
     # A column takes precedence over a table of the same name. DuckDB also generates names such as `id_1` and `f(x)`.
     if name in table_columns or strip_duplicate_suffix(name) != name or not name.isidentifier():
         return ""
-    for word in tree.find_all(exp.Identifier):
-        if word.name == name and not isinstance(word.parent, (exp.Table, exp.TableAlias, exp.Column)):
+    for identifier in tree.find_all(exp.Identifier):
+        if identifier.name == name and not isinstance(
+            identifier.parent, (exp.Table, exp.TableAlias, exp.Column)
+        ):
             return ""
     return name
 
@@ -115,7 +117,7 @@ def _find_source(reader: Any, writer: Any, struct: str) -> Any:
     if (
         list(map(strip_duplicate_suffix, names)).count(strip_duplicate_suffix(struct)) != 1
         or "*" in names
-        or UNNAMED in " ".join(names)
+        or UNNAMED_PREFIX in " ".join(names)
     ):
         return None
     merged = (key.name for join in reader.args.get("joins") or () for key in join.args.get("using") or ())
@@ -155,10 +157,14 @@ def _rewrite_reader(reader: Any, writer: Any, struct: str, row_alias: str) -> bo
         elif path in paths and _is_plain_unnest(value.parent):
             stars.append(value.parent.parent)
         elif path in paths and (field := _find_field(value)):
-            value.parent.replace(select_from_row(exp.column(field, row_alias).as_(f"{MARK}field")))
+            value.parent.replace(
+                select_from_row(exp.column(field, row_alias).as_(f"{PLACEHOLDER_PREFIX}field"))
+            )
             is_changed = True
         elif path[:-1] in paths:
-            column.replace(select_from_row(exp.column(column.name, row_alias).as_(f"{MARK}field")))
+            column.replace(
+                select_from_row(exp.column(column.name, row_alias).as_(f"{PLACEHOLDER_PREFIX}field"))
+            )
             is_changed = True
     if len(stars) == 1:
         row = select_from_row(exp.Column(this=exp.Star(), table=exp.to_identifier(row_alias)))
@@ -178,10 +184,12 @@ def _join_row(reader: Any, source: Any, names: Container[str], item: Any, row: A
         for other in others
     ):
         return False
-    source.set("alias", exp.TableAlias(this=exp.to_identifier(source.alias_or_name or f"{MARK}source")))
+    source.set(
+        "alias", exp.TableAlias(this=exp.to_identifier(source.alias_or_name or f"{PLACEHOLDER_PREFIX}source"))
+    )
     for other in others:
         other.set("table", exp.to_identifier(source.alias))
-    row.set("alias", exp.TableAlias(this=exp.to_identifier(f"{MARK}row")))
+    row.set("alias", exp.TableAlias(this=exp.to_identifier(f"{PLACEHOLDER_PREFIX}row")))
     reader.append("joins", exp.Join(this=row))
     item.replace(exp.Column(this=star, table=exp.to_identifier(row.alias)))
     return True

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
 
-from comity.node.sql_tracing.columns import MARK
+from comity.node.sql_tracing.columns import PLACEHOLDER_PREFIX
 from comity.node.sql_tracing.dbt_forecast import replace_jinja
 
 
@@ -30,7 +30,9 @@ def find_selected_columns(code: str, dialect: str, inputs: Mapping[str, Sequence
             tables = {
                 name: dict.fromkeys(map(str.lower, columns), "unknown") for name, columns in known.items()
             }
-            schema = {f"{MARK}schema": tables} if tables else None
+            schema = {f"{PLACEHOLDER_PREFIX}schema": tables} if tables else None
             names = qualify(tree, schema=schema, validate_qualify_columns=False).named_selects
-        return [name if name and not name.startswith((MARK, "_col_")) else "*" for name in names]
+        return [
+            name if name and not name.startswith((PLACEHOLDER_PREFIX, "_col_")) else "*" for name in names
+        ]
     return ["*"]

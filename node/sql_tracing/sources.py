@@ -14,7 +14,7 @@ from comity.node.sql_tracing.columns import ALL_COLUMNS, ColumnLookup, SqlSource
 
 
 def trace_column_sources(
-    sql: str, dialect: str, columns_of: ColumnLookup | None = None, result: Sequence[str] | None = None
+    sql: str, dialect: str, column_lookup: ColumnLookup | None = None, result: Sequence[str] | None = None
 ) -> SqlSources:
     """The sources of the columns of a query. It never fails: a query that cannot be read has `ALL_COLUMNS`.
 
@@ -29,7 +29,7 @@ def trace_column_sources(
 
         # pyright knows this module by two names.
         trace: Any = trace_with_sqlglot
-        return cast("SqlSources", trace(sql, dialect, columns_of, result))
+        return cast("SqlSources", trace(sql, dialect, column_lookup, result))
     except Exception:  # noqa: BLE001  # sqlglot may be missing, and raises more than its own errors
         columns = [(name, frozenset({ALL_COLUMNS})) for name in result or ()]
-        return SqlSources(columns, complete=result is not None, is_read=False)
+        return SqlSources(columns, complete=result is not None, is_parsed=False)

@@ -6,12 +6,12 @@ from collections.abc import Iterator
 from importlib import import_module
 from typing import Any, Final
 
-from comity.node.sql_tracing.columns import ALL_COLUMNS, MARK, ColumnLookup
+from comity.node.sql_tracing.columns import ALL_COLUMNS, PLACEHOLDER_PREFIX, ColumnLookup
 
 exp: Any = import_module("sqlglot").exp
 scopes: Any = import_module("sqlglot.optimizer.scope")
 
-EVERYTHING: Final = frozenset({ALL_COLUMNS})
+ALL_SOURCES: Final = frozenset({ALL_COLUMNS})
 
 
 class QueryTables:
@@ -31,20 +31,24 @@ class QueryTables:
             if find_referenced_cte(table) is not None:
                 _wrap_aliased_cte_in_subquery(table)
                 continue
-            name, renamed = f"{MARK}{len(self.columns)}", [new.lower() for new in table.alias_column_names]
+            name, renamed = (
+                f"{PLACEHOLDER_PREFIX}{len(self.columns)}",
+                [new.lower() for new in table.alias_column_names],
+            )
             if isinstance(table.this, exp.GenerateSeries):
                 self.columns[name] = dict.fromkeys(
                     renamed or [_get_series_column_name(table, dialect)], frozenset[str]()
                 )
             elif (real := columns_of and _look_up_table_columns(table, dialect, columns_of)) is None:
                 self.unknown.add(name)
-                self.columns[name] = dict.fromkeys([*renamed, f"{name}_others"], EVERYTHING)
+                self.columns[name] = dict.fromkeys([*renamed, f"{name}_others"], ALL_SOURCES)
             else:
                 names = [*renamed, *(column.lower() for column in real[len(renamed) :])]
                 if len(set(names)) != len(real):
                     raise ValueError("two columns have the same name")
                 self.columns[name] = {
-                    shown: frozenset({column}) for shown, column in zip(names, real, strict=True)
+                    visible_name: frozenset({column})
+                    for visible_name, column in zip(names, real, strict=True)
                 }
             table.set("alias", exp.TableAlias(this=exp.to_identifier(table.alias_or_name or name)))
             for key, value in (("this", exp.to_identifier(name)), ("db", None), ("catalog", None)):
@@ -56,12 +60,12 @@ class QueryTables:
 
     def find_all_possible_sources(self, tree: Any) -> frozenset[str]:
         """The sources of a column in doubt: those that the query names, and all of a table that it takes whole."""
-        named = find_possible_column_names(tree)
-        sources = set(named if self.unknown else ())
+        referenced_names = find_possible_column_names(tree)
+        sources = set(referenced_names if self.unknown else ())
         for table in tree.find_all(exp.Table):
             columns = self.columns.get(table.name, {})
             is_whole = bool(columns) and self._may_read_all_columns(tree, table)
-            sources.update(*(real for name, real in columns.items() if is_whole or name in named))
+            sources.update(*(real for name, real in columns.items() if is_whole or name in referenced_names))
         return frozenset(sources)
 
     def _may_read_all_columns(self, tree: Any, table: Any) -> bool:
@@ -72,25 +76,25 @@ class QueryTables:
         is_joined_to_table = isinstance(getattr(table.parent, "parent", None), (exp.Table, exp.Subquery))
         if not isinstance(table.parent, (exp.From, exp.Join)) or tree.find(exp.PositionalColumn):
             return True
-        around = table.find_ancestor(exp.Subquery)
-        if is_joined_to_table and around is not None and around.alias:
+        enclosing = table.find_ancestor(exp.Subquery)
+        if is_joined_to_table and enclosing is not None and enclosing.alias:
             # As in `(a JOIN b) AS both`.
             return True
         if select:
             for part in select.find_all(exp.Star, exp.Columns, exp.Pivot):
-                is_of_one = isinstance(part, exp.Star) and isinstance(part.parent, exp.Column)
-                if not is_of_one and part.find_ancestor(exp.Select) is select:
+                is_qualified_star = isinstance(part, exp.Star) and isinstance(part.parent, exp.Column)
+                if not is_qualified_star and part.find_ancestor(exp.Select) is select:
                     return True
         return any(self._may_refer_to_whole_row(table, name) for name in tree.find_all(exp.Identifier))
 
     def _may_refer_to_whole_row(self, table: Any, name: Any) -> bool:
         """Whether a name may stand for a whole row of a table, as in `to_json(p)`, `p.*` and `p.to_json`."""
-        above, columns = name.parent, self.columns[table.name]
-        if name.name != table.alias or isinstance(above, (exp.Table, exp.TableAlias, exp.Alias)):
+        parent, columns = name.parent, self.columns[table.name]
+        if name.name != table.alias or isinstance(parent, (exp.Table, exp.TableAlias, exp.Alias)):
             return False
-        if not isinstance(above, exp.Column):
+        if not isinstance(parent, exp.Column):
             return True
-        parts = [part.name for part in above.parts]
+        parts = [part.name for part in parent.parts]
         column = parts[min(parts.index(name.name) + 1, len(parts) - 1)]
         if table.name in self.unknown:
             return column in ("*", name.name)
@@ -102,7 +106,7 @@ class QueryTables:
         Returns:
             False if the query pairs unknown columns by their places. They are then supposed to have equal names.
         """
-        all_scopes, is_sure = list(scopes.traverse_scope(tree)), True
+        all_scopes, is_certain = list(scopes.traverse_scope(tree)), True
         by_query = {id(scope.expression): scope for scope in all_scopes}
         for union in tree.find_all(exp.SetOperation):
             sides = [
@@ -110,7 +114,7 @@ class QueryTables:
                 for select in list_union_branches(union)
             ]
             if any(sides) and not union.args.get("by_name"):
-                is_sure = False
+                is_certain = False
                 union.set("by_name", all(sides))
         for scope in (query for query in all_scopes if isinstance(query.expression, exp.Select)):
             sources = {name: source for name, (_, source) in scope.selected_sources.items()}
@@ -122,7 +126,7 @@ class QueryTables:
                 self._add_inferred_column(
                     [sources[qualifier]] if qualifier else list(sources.values()), name, by_query
                 )
-        return is_sure
+        return is_certain
 
     def _add_inferred_column(self, sources: list[Any], name: str, by_query: dict[int, Any]) -> None:
         """Give a column to the first unknown table behind some sources, unless one of these has it."""
@@ -167,31 +171,31 @@ def _get_series_column_name(table: Any, dialect: str) -> str:
 def _wrap_aliased_cte_in_subquery(table: Any) -> None:
     """Write `(SELECT * FROM w) t(x)` for `w t(x)`. sqlglot does not follow new names of the columns of a WITH."""
     if table.alias_column_names:
-        read = exp.Select(expressions=[exp.Star()], from_=exp.From(this=exp.Table(this=table.this)))
-        kept = {key: table.args.get(key) for key in ("alias", "joins", "pivots")}
-        table.replace(exp.Subquery(this=read, **kept))
+        select = exp.Select(expressions=[exp.Star()], from_=exp.From(this=exp.Table(this=table.this)))
+        table_args = {key: table.args.get(key) for key in ("alias", "joins", "pivots")}
+        table.replace(exp.Subquery(this=select, **table_args))
 
 
-def _look_up_table_columns(table: Any, dialect: str, columns_of: ColumnLookup) -> list[str] | None:
+def _look_up_table_columns(table: Any, dialect: str, column_lookup: ColumnLookup) -> list[str] | None:
     if isinstance(table.this, exp.Anonymous) and table.this.name.lower() == "query":
         raise ValueError("the query runs a string as SQL")
     bare = exp.Table(
         **{key: part.copy() for key in ("this", "db", "catalog") if (part := table.args.get(key))}
     )
     for name in bare.find_all(exp.Identifier):
-        name.set("this", name.meta.get(MARK, name.name))
-    columns = columns_of(tuple(part.name for part in table.parts), bare.sql(dialect))
+        name.set("this", name.meta.get(PLACEHOLDER_PREFIX, name.name))
+    columns = column_lookup(tuple(part.name for part in table.parts), bare.sql(dialect))
     return None if columns is None else list(columns)
 
 
 def find_possible_column_names(tree: Any) -> set[str]:
     """The names in a query that may be those of columns."""
     return {
-        word.name
-        for word in tree.find_all(exp.Identifier)
-        if not isinstance(word.parent, exp.Table)
-        and not (isinstance(word.parent, exp.TableAlias) and word.arg_key == "this")
-        and not word.name.startswith(MARK)
+        identifier.name
+        for identifier in tree.find_all(exp.Identifier)
+        if not isinstance(identifier.parent, exp.Table)
+        and not (isinstance(identifier.parent, exp.TableAlias) and identifier.arg_key == "this")
+        and not identifier.name.startswith(PLACEHOLDER_PREFIX)
     }
 
 
@@ -203,34 +207,34 @@ def find_referenced_cte(table: Any) -> Any:
     """
     if table.db or not table.name:
         return None
-    path, above = {id(table)}, table.parent
-    while above is not None:
-        path.add(id(above))
-        ctes = list(getattr(above.args.get("with_"), "expressions", ()))
-        own = next((at for at, cte in enumerate(ctes) if id(cte) in path), len(ctes))
-        for at, cte in enumerate(ctes):
+    path, parent = {id(table)}, table.parent
+    while parent is not None:
+        path.add(id(parent))
+        ctes = list(getattr(parent.args.get("with_"), "expressions", ()))
+        own_index = next((index for index, cte in enumerate(ctes) if id(cte) in path), len(ctes))
+        for index, cte in enumerate(ctes):
             if cte.alias != table.name:
                 continue
-            if at > own:
+            if index > own_index:
                 raise ValueError("a CTE references a later CTE")
             body = cte.this.unnest()
-            is_step = isinstance(body, exp.Union) and id(body.expression) in path
-            if at < own or (cte.parent.args.get("recursive") and is_step):
+            is_recursive_term = isinstance(body, exp.Union) and id(body.expression) in path
+            if index < own_index or (cte.parent.args.get("recursive") and is_recursive_term):
                 return cte
-        above = above.parent
+        parent = parent.parent
     return None
 
 
 def list_union_branches(query: Any) -> list[Any]:
     """The queries that a union is made of, from left to right. Any other query is its own only part."""
     selects: list[Any] = []
-    waiting = [query]
-    while waiting:
-        part = waiting.pop()
+    pending = [query]
+    while pending:
+        part = pending.pop()
         if isinstance(part, exp.SetOperation):
-            waiting += (part.expression, part.this)
+            pending += (part.expression, part.this)
         elif isinstance(part, exp.Subquery):
-            waiting.append(part.this)
+            pending.append(part.this)
         else:
             selects.append(part)
     return selects
@@ -265,16 +269,18 @@ def _iter_referenced_columns(scope: Any, sources: dict[str, Any]) -> Iterator[tu
     functions = [node for node, _ in scope.selected_sources.values() if not isinstance(node, exp.Query)]
     functions = [call for call in functions if isinstance(call, exp.UDTF) or call.find(exp.Column)]
     # A name without a table may be a column of such a function.
-    is_open = any(not call.alias_column_names and not call.find(exp.Select) for call in functions)
+    may_be_function_column = any(
+        not call.alias_column_names and not call.find(exp.Select) for call in functions
+    )
     earlier = set(sources)
     for item in (*functions, *select.selects):
         for column in scopes.find_all_in_scope(item, exp.Column):
             first, *others = (part.name for part in column.parts)
-            if column.is_star or first.startswith(MARK):
+            if column.is_star or first.startswith(PLACEHOLDER_PREFIX):
                 continue
             if others and first in sources:
                 yield first, others[0]
-            elif first not in earlier and not (is_open and item.parent is select):
+            elif first not in earlier and not (may_be_function_column and item.parent is select):
                 yield "", first
         if item.is_star:
             for star in item.find_all(exp.Star):

@@ -10,9 +10,15 @@ from collections.abc import Sequence
 from importlib import import_module
 from typing import Any
 
-from comity.node.sql_tracing.columns import MACRO, MARK, UNNAMED, ColumnLookup, SqlSources
+from comity.node.sql_tracing.columns import (
+    MACRO_PLACEHOLDER,
+    PLACEHOLDER_PREFIX,
+    UNNAMED_PREFIX,
+    ColumnLookup,
+    SqlSources,
+)
 from comity.node.sql_tracing.rewrites import (
-    PERHAPS,
+    TENTATIVE_TABLE,
     AmbiguousLineageError,
     rewrite_after_qualifying,
     rewrite_before_qualifying,
@@ -37,9 +43,9 @@ _Columns = list[tuple[str, frozenset[str]]]
 
 
 def trace_with_sqlglot(
-    sql: str, dialect: str, columns_of: ColumnLookup | None, result: Sequence[str] | None
+    sql: str, dialect: str, column_lookup: ColumnLookup | None, result: Sequence[str] | None
 ) -> SqlSources:
-    """See `sql_sources`. It raises whatever sqlglot raises for a text that is not one query."""
+    """See `trace_column_sources`. It raises whatever sqlglot raises for a text that is not one query."""
     dialect = dialect if sqlglot.Dialect.get(dialect) else ""
     (tree,) = (
         part for part in sqlglot.parse(sql, read=dialect) if part and not isinstance(part, exp.Semicolon)
@@ -49,11 +55,12 @@ def trace_with_sqlglot(
     if any(map(_is_indirect_column_reference, tree.walk())):
         raise AmbiguousLineageError
     has_lists = any(
-        call.name == MACRO and isinstance(call.parent, exp.Select) for call in tree.find_all(exp.Anonymous)
+        call.name == MACRO_PLACEHOLDER and isinstance(call.parent, exp.Select)
+        for call in tree.find_all(exp.Anonymous)
     )
     tree = simplify_query(tree, dialect)
-    tables = QueryTables(tree, dialect, columns_of)
-    most, named = tables.find_all_possible_sources(tree), find_possible_column_names(tree)
+    tables = QueryTables(tree, dialect, column_lookup)
+    all_sources, referenced_names = tables.find_all_possible_sources(tree), find_possible_column_names(tree)
     has_row_structs = dialect == "duckdb" and expand_row_structs(tree, tables.collect_column_names())
     items = getattr(list_union_branches(tree)[0], "selects", None) or [exp.Star()]
     by_name = any(column.is_star for column in items) or any(
@@ -61,22 +68,23 @@ def trace_with_sqlglot(
         for union in tree.find_all(exp.SetOperation)
         if not union.find_ancestor(exp.Select)
     )
-    written = sorted(named) if by_name else [column.alias for column in items]
+    output_names = sorted(referenced_names) if by_name else [column.alias for column in items]
     try:
         if tables.unknown and result is not None:
             raise AmbiguousLineageError
         # What looks like a whole row could be a column of an unknown table.
-        is_sure = not tables.unknown or (tables.infer_unknown_table_columns(tree) and not has_row_structs)
-        columns = _trace_result_columns(tree, dialect, tables, most)
+        is_certain = not tables.unknown or (tables.infer_unknown_table_columns(tree) and not has_row_structs)
+        columns = _trace_result_columns(tree, dialect, tables, all_sources)
         if result is not None:
-            return SqlSources(_match_result_names(columns, result, most, by_name=by_name))
+            return SqlSources(_match_result_names(columns, result, all_sources, by_name=by_name))
     except (AmbiguousLineageError, sqlglot.errors.SqlglotError, LookupError, ValueError):
         if result is not None:
-            return SqlSources([(name, most) for name in result])
-        is_sure, columns = False, [(name, most) for name in written]
-    is_named = not any(name.startswith(UNNAMED) and read for name, read in columns)
+            return SqlSources([(name, all_sources) for name in result])
+        is_certain, columns = False, [(name, all_sources) for name in output_names]
+    is_named = not any(name.startswith(UNNAMED_PREFIX) and column_sources for name, column_sources in columns)
     return SqlSources(
-        [pair for pair in columns if not pair[0].startswith(MARK)], is_sure and is_named and not has_lists
+        [pair for pair in columns if not pair[0].startswith(PLACEHOLDER_PREFIX)],
+        is_certain and is_named and not has_lists,
     )
 
 
@@ -88,8 +96,10 @@ def _is_indirect_column_reference(part: Any) -> bool:
     return (is_called or part.key == "dynamicidentifier") and not isinstance(part.parent, exp.Table)
 
 
-def _trace_result_columns(tree: Any, dialect: str, tables: QueryTables, most: frozenset[str]) -> _Columns:
-    """The columns of a query as sqlglot names them, with their sources; `UnsureError` if they are not known."""
+def _trace_result_columns(
+    tree: Any, dialect: str, tables: QueryTables, all_sources: frozenset[str]
+) -> _Columns:
+    """The columns of a query as sqlglot names them, with their sources; `AmbiguousLineageError` if they are not known."""
     known = tables.collect_column_names()
     rewrite_before_qualifying(tree, dialect, known)
     aliases = Counter(part.alias for part in tree.find_all(exp.Alias) if part.alias != part.this.output_name)
@@ -113,38 +123,43 @@ def _trace_result_columns(tree: Any, dialect: str, tables: QueryTables, most: fr
     rewrite_after_qualifying(tree, dialect, unique)
     first = list_union_branches(tree)[0]
     names = list(first.named_selects)
-    for place, item in enumerate(first.selects):
-        item.set("alias", exp.to_identifier(f"{MARK}{place}"))
+    for index, item in enumerate(first.selects):
+        item.set("alias", exp.to_identifier(f"{PLACEHOLDER_PREFIX}{index}"))
     scope = scopes.build_scope(tree)
     if {id(query) for query in tree.find_all(exp.Select)} - {id(sub.expression) for sub in scope.traverse()}:
         raise AmbiguousLineageError
     options = {"schema": schema, "dialect": rules, "scope": scope, "trim_selects": False, "copy": False}
     return [
-        (name, _collect_leaf_sources(_lineage(f"{MARK}{place}", tree, **options), tables, most))
-        for place, name in enumerate(names)
+        (
+            name,
+            _collect_leaf_sources(
+                _lineage(f"{PLACEHOLDER_PREFIX}{index}", tree, **options), tables, all_sources
+            ),
+        )
+        for index, name in enumerate(names)
     ]
 
 
-def _collect_leaf_sources(trace: Any, tables: QueryTables, most: frozenset[str]) -> frozenset[str]:
+def _collect_leaf_sources(trace: Any, tables: QueryTables, all_sources: frozenset[str]) -> frozenset[str]:
     """The columns of tables at which a trace ends, and `most` if it ends elsewhere."""
     sources: set[str] = set()
     for node in trace.walk():
         # The name of an end is the SQL of its column.
         table, _, name = node.name.replace('"', "").partition(".")
-        if table == PERHAPS:
+        if table == TENTATIVE_TABLE:
             sources |= {name} if tables.unknown else set()
         elif isinstance(node.source, exp.Table):
-            sources |= tables.columns.get(node.source.name, {}).get(name, most)
+            sources |= tables.columns.get(node.source.name, {}).get(name, all_sources)
         elif not isinstance(node.expression, (exp.Alias, exp.Identifier)) or (
             # sqlglot does not know the tables within a LATERAL query.
             isinstance(node.source, exp.UDTF) and node.source.find(exp.From)
         ):
-            sources |= most
+            sources |= all_sources
     return frozenset(sources)
 
 
 def _match_result_names(
-    columns: _Columns, result: Sequence[str], most: frozenset[str], *, by_name: bool
+    columns: _Columns, result: Sequence[str], all_sources: frozenset[str], *, by_name: bool
 ) -> _Columns:
     """The sources under the names that the database gives. It may expand `*` in another order than sqlglot.
 
@@ -153,20 +168,22 @@ def _match_result_names(
     """
     pairs = list(zip(result, columns, strict=True))
     if not by_name:
-        return [(name, read) for name, (_, read) in pairs]
+        return [(name, column_sources) for name, (_, column_sources) in pairs]
     counts = Counter(name for name, _ in columns)
     repeated = {strip_duplicate_suffix(name) for name, count in counts.items() if count > 1}
-    unnamed = [read for name, read in columns if name.startswith(UNNAMED)]
+    unnamed = [column_sources for name, column_sources in columns if name.startswith(UNNAMED_PREFIX)]
     by_own_name, matched = dict(columns), _Columns()
-    for name, (there, read) in pairs:
+    for name, (traced_name, column_sources) in pairs:
         is_unique = strip_duplicate_suffix(name) not in repeated and name.lower() in by_own_name
-        if is_unique and (there == name.lower() or not unnamed):
+        if is_unique and (traced_name == name.lower() or not unnamed):
             matched.append((name, by_own_name[name.lower()]))
         else:
-            alike = [
+            candidate_sources = [
                 sources
                 for other, sources in columns
                 if strip_duplicate_suffix(other) == strip_duplicate_suffix(name)
             ] + unnamed
-            matched.append((name, read.union(*alike) if alike else most))
+            matched.append(
+                (name, column_sources.union(*candidate_sources) if candidate_sources else all_sources)
+            )
     return matched

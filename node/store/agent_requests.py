@@ -19,7 +19,7 @@ from comity.protocol.errors import StoreError
 
 UNCOUNTED_MAX: Final = 10_000
 """Requests of one agent that are kept although they count against no limit. A loop of them must not fill the disk."""
-_TIDY_EVERY: Final = 256
+_PRUNE_EVERY: Final = 256
 
 _TABLES: Final = """
 PRAGMA journal_mode = WAL;
@@ -48,7 +48,7 @@ class AgentRequest(msgspec.Struct, omit_defaults=True):
     Attributes:
         id: also the run that its intents name.
         chain: the agent and its delegators, if the request counts against their limits.
-        tickets: as in `StepForm`. They are kept if an intent is under them.
+        tickets: as in `StepRequest`. They are kept if an intent is under them.
         versions: the actuations of its tables, by asset.
         opens: whether `intents` begins with an intent of its own, whose permit may serve further queries.
         detail: the reason for a failure, for the people of the organization. It may name files.
@@ -82,7 +82,7 @@ class AgentRequestStore:
     """
 
     def __init__(self, path: Path, kept_s: int) -> None:
-        self._path, self._kept_s = path, kept_s
+        self._path, self._retention_s = path, kept_s
         self._connection: sqlite3.Connection | None = None
         self._saves = 0
 
@@ -97,12 +97,12 @@ class AgentRequestStore:
             *(request.id, request.at, request.agent, counted_for, digest, request.opens),
             msgspec.json.encode(request),
         )
-        if self._saves % _TIDY_EVERY == 0:
+        if self._saves % _PRUNE_EVERY == 0:
             self._delete_old_requests(request)
         self._saves += 1
 
     def _delete_old_requests(self, newest: AgentRequest) -> None:
-        self._execute("DELETE FROM requests WHERE at < ?", newest.at - self._kept_s)
+        self._execute("DELETE FROM requests WHERE at < ?", newest.at - self._retention_s)
         self._execute(
             "DELETE FROM requests WHERE place IN (SELECT place FROM requests WHERE agent = ? AND counted_for = ''"
             " ORDER BY place DESC LIMIT -1 OFFSET ?)",
@@ -116,8 +116,8 @@ class AgentRequestStore:
         """The requests of an agent, the newest first. `before` is the id of the last request of the previous page."""
         if not before:
             return self._select("agent = ? AND at >= ?", agent, since, limit=limit)
-        earlier = "agent = ? AND at >= ? AND place < (SELECT place FROM requests WHERE id = ?)"
-        return self._select(earlier, agent, since, before, limit=limit)
+        condition = "agent = ? AND at >= ? AND place < (SELECT place FROM requests WHERE id = ?)"
+        return self._select(condition, agent, since, before, limit=limit)
 
     def list_with_reusable_permits(self, agent: str, limit: int) -> list[AgentRequest]:
         """The requests of an agent whose permits may serve further queries, the newest first."""
@@ -128,13 +128,13 @@ class AgentRequestStore:
 
     def count(self, subject: str, since: int) -> int:
         """The counted requests since a time, of a subject and of all its delegates."""
-        asked = "SELECT count(*) FROM requests WHERE at >= ? AND instr(counted_for, ?)"
-        return sum(count for (count,) in self._execute(asked, since, f" {subject} "))
+        query = "SELECT count(*) FROM requests WHERE at >= ? AND instr(counted_for, ?)"
+        return sum(count for (count,) in self._execute(query, since, f" {subject} "))
 
     def _select(self, condition: str, *values: object, limit: int) -> list[AgentRequest]:
-        asked = f"SELECT request FROM requests WHERE {condition} ORDER BY place DESC LIMIT ?"  # noqa: S608  # our text
+        query = f"SELECT request FROM requests WHERE {condition} ORDER BY place DESC LIMIT ?"  # noqa: S608  # our text
         return [
-            msgspec.json.decode(data, type=AgentRequest) for (data,) in self._execute(asked, *values, limit)
+            msgspec.json.decode(data, type=AgentRequest) for (data,) in self._execute(query, *values, limit)
         ]
 
     def _execute(self, statement: str, *values: object) -> Sequence[Any]:

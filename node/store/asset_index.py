@@ -14,7 +14,7 @@ from comity.node.store.rows import RecordRow
 from comity.node.store.state_rows import TableRow
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 
-FILED_KINDS: Final = ("intent", "actuation")
+INDEXED_KINDS: Final = ("intent", "actuation")
 
 
 class OutputRow(TableRow, frozen=True):
@@ -56,13 +56,13 @@ def derive_index_rows(record: RecordRow) -> Iterator[TableRow]:
             partitions[group.asset] += (item.partition for item in group.items)
         for asset, keys in partitions.items():
             yield OutputRow(
-                asset, record.at, record.place, record.member, intent.run.run, min(keys), max(keys)
+                asset, record.at, record.row_number, record.member, intent.run.run, min(keys), max(keys)
             )
         yield from (
-            InputRow(version, promoted=False, row=record.place) for version in intent.collect_input_ids()
+            InputRow(version, promoted=False, row=record.row_number) for version in intent.collect_input_ids()
         )
     elif record.kind == "actuation" and (actuation := record.read_body(MaterializationRecord)) is not None:
         promoted = record.has_outcome("promoted")
         if promoted:
-            yield VersionRow(actuation.asset, record.place, actuation.subjects is not None)
-        yield from (InputRow(version, promoted, record.place) for version in actuation.inputs)
+            yield VersionRow(actuation.asset, record.row_number, actuation.subjects is not None)
+        yield from (InputRow(version, promoted, record.row_number) for version in actuation.inputs)

@@ -28,7 +28,7 @@ from typing import Any, Final
 from comity.node.store import sql_statements
 from comity.node.store.lock import StoreLock, ensure_private_file, read_boot_id
 from comity.node.store.rows import INCARNATION_BYTES, Row
-from comity.node.store.tables import SCHEMA, iter_schema_statements
+from comity.node.store.tables import SCHEMA_VERSION, iter_schema_statements
 from comity.node.store.translated_errors import StoreErrorTranslator
 from comity.node.store.upgrade import require_schema, upgrade_schema
 from comity.protocol.errors import LocalProtocolError, StoreError
@@ -40,7 +40,7 @@ WAL_PAGES_MAX: Final = 8_192
 PAGE_BYTES: Final = 2_048
 """Half the usual size of a page. A commit writes every page that it changes, about ten for a vote: 24 kB instead of
 39 kB. With a quarter of the usual size there are so many pages that they cost noticeable processor time."""
-_COPIED: Final = "copied"
+_COPIED_KEY: Final = "copied"
 """The name of a fact that only copies have: the time when the store was found to be a copy."""
 
 
@@ -69,21 +69,21 @@ class Database:
         upgrading: Callable[[int], object] = lambda _: None,
     ) -> None:
         self.path = path
-        self._seconds = seconds
-        self._translated = StoreErrorTranslator(path)
+        self._clock = seconds
+        self._error_translator = StoreErrorTranslator(path)
         self._write_lock = threading.RLock()
         self._read_lock = threading.Lock()
         self._depth = 0
         self._durable = False
-        self._spoilt = False
-        self._synced: bool = False
-        self._owes_sync = False
+        self._batch_failed = False
+        self._is_full_sync: bool = False
+        self._needs_sync = False
         self._writing_thread: int | None = None
-        self._last: dict[tuple[str, bytes], int] = {}
+        self._last_counter_values: dict[tuple[str, bytes], int] = {}
         self._closed = False
-        self.committed: Callable[[float], object] = lambda _: None
+        self.on_commit: Callable[[float], object] = lambda _: None
         """Called after each commit with its duration in seconds, in the thread that wrote."""
-        with self._translated, ExitStack() as undo:
+        with self._error_translator, ExitStack() as undo:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._lock = StoreLock(path.with_name(path.name + ".lock"))
             undo.callback(self._lock.release)
@@ -92,7 +92,7 @@ class Database:
             self._writer = self._connect()
             undo.callback(self._writer.close)
             self.incarnation = self._initialize_store(upgrading)
-            self.copied_at = int(self._read_metadata(_COPIED) or 0)
+            self.copied_at = int(self._read_metadata(_COPIED_KEY) or 0)
             self._reader = self._connect()
             undo.callback(self._reader.close)
             self._reader.execute("PRAGMA query_only=ON")
@@ -101,7 +101,7 @@ class Database:
     def mark_as_copy(self, at: int) -> None:
         """Mark this store durably as a copy since `at`, for example an empty store that replaces a lost one."""
         with self.open_batch(durable=True):
-            self._write_metadata(_COPIED, str(at))
+            self._write_metadata(_COPIED_KEY, str(at))
             self._write_metadata("incarnation", (incarnation := secrets.token_bytes(INCARNATION_BYTES)).hex())
         self.copied_at, self.incarnation = at, incarnation
 
@@ -136,7 +136,7 @@ class Database:
             undo.pop_all()
         return connection
 
-    def _initialize_store(self, upgrading: Callable[[int], object]) -> bytes:
+    def _initialize_store(self, on_upgrade_progress: Callable[[int], object]) -> bytes:
         """Create missing tables, check the schema, and note that the store is open. Returns the incarnation."""
         with self.open_batch(durable=True):
             tables = {row[0] for row in self._writer.execute("SELECT name FROM sqlite_master")}
@@ -146,32 +146,32 @@ class Database:
                 raise StoreError(f"{self.path} is a SQLite database but not a Comity store.")
             schema = self._read_metadata("schema")
             require_schema(self.path, schema)
-            if schema != str(SCHEMA):
-                upgrade_schema(self._writer, int(schema), upgrading)
-                self._write_metadata("schema", str(SCHEMA))
+            if schema != str(SCHEMA_VERSION):
+                upgrade_schema(self._writer, int(schema), on_upgrade_progress)
+                self._write_metadata("schema", str(SCHEMA_VERSION))
             state = self.path.stat()
             incarnation, opened = (
                 bytes.fromhex(self._read_metadata("incarnation")),
                 self._read_metadata("opened"),
             )
-            here, running = f"{state.st_ino}", read_boot_id()
-            if opened not in (f"{here} closed", f"{here} {running}"):
+            inode, boot_id = f"{state.st_ino}", read_boot_id()
+            if opened not in (f"{inode} closed", f"{inode} {boot_id}"):
                 incarnation = secrets.token_bytes(INCARNATION_BYTES)
                 self._write_metadata("incarnation", incarnation.hex())
-            if opened and opened.split()[0] != here:
-                self._write_metadata(_COPIED, str(int(self._seconds())))
-            self._write_metadata("opened", f"{here} {running}")
+            if opened and opened.split()[0] != inode:
+                self._write_metadata(_COPIED_KEY, str(int(self._clock())))
+            self._write_metadata("opened", f"{inode} {boot_id}")
         return incarnation
 
     def _create_tables(self) -> None:
         for definition in iter_schema_statements():
             self._writer.execute(definition)
-        for name, value in (("schema", str(SCHEMA)), ("incarnation", ""), ("opened", "")):
+        for name, value in (("schema", str(SCHEMA_VERSION)), ("incarnation", ""), ("opened", "")):
             self._write_metadata(name, value)
 
     def _read_metadata(self, name: str) -> str:
-        row = self._execute(sql_statements.FACT, name=name).fetchone()
-        if row is None and name == _COPIED:
+        row = self._execute(sql_statements.METADATA_VALUE, name=name).fetchone()
+        if row is None and name == _COPIED_KEY:
             return ""
         if row is None:
             raise StoreError(f"The store {self.path} is missing its `{name}` metadata.")
@@ -182,16 +182,16 @@ class Database:
 
     def close(self) -> None:
         """Close the store and release its lock. A second call does nothing."""
-        with self._write_lock, self._read_lock, self._translated:
+        with self._write_lock, self._read_lock, self._error_translator:
             if self._closed:
                 return
             if self._depth:
                 raise LocalProtocolError("cannot close a store inside a batch")
             self._closed = True
             # Lock and connections are released even if the disk is full.
-            with ExitStack() as after:
-                for end in (self._lock.release, self._writer.close, self._reader.close):
-                    after.callback(end)
+            with ExitStack() as cleanup:
+                for release in (self._lock.release, self._writer.close, self._reader.close):
+                    cleanup.callback(release)
                 with self.open_batch(durable=True):
                     self._write_metadata("opened", f"{self.path.stat().st_ino} closed")
 
@@ -203,7 +203,7 @@ class Database:
         if self._closed:
             raise StoreError(f"The store {self.path} is closed.")
         # On a connection of its own, so that neither readers nor writers wait while pages are copied.
-        with self._translated, closing(self._connect()) as connection:
+        with self._error_translator, closing(self._connect()) as connection:
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
 
     def sync(self) -> None:
@@ -211,11 +211,11 @@ class Database:
 
         The log has all that this node signs, and peers remember their positions in the feed.
         """
-        if self._owes_sync:
+        if self._needs_sync:
             with self.open_batch(durable=True):
                 # SQLite syncs only for a commit that changes a page.
                 self._write_metadata("synced", secrets.token_hex(8))
-            self._owes_sync = False
+            self._needs_sync = False
 
     # Transactions
 
@@ -226,23 +226,23 @@ class Database:
         Only the thread that opened the batch writes meanwhile. Calls inside may not be more durable than the batch.
         If a write inside fails, the whole batch fails, even if the exception was caught.
         """
-        with self._write_lock, self._translated:
+        with self._write_lock, self._error_translator:
             if self._depth:
                 yield from self._run_nested_batch(durable=durable)
                 return
             self._begin(durable=durable)
             try:
                 yield
-                if self._spoilt:
+                if self._batch_failed:
                     raise LocalProtocolError(
                         "a write in this batch failed, so the whole batch is rolled back"
                     )
                 began = time.perf_counter()
                 self._writer.execute("COMMIT")
-                self.committed(time.perf_counter() - began)
+                self.on_commit(time.perf_counter() - began)
             except BaseException:
                 # The counters are ahead of the rows, which were not written.
-                self._last.clear()
+                self._last_counter_values.clear()
                 if self._writer.in_transaction:
                     self._writer.execute("ROLLBACK")
                 raise
@@ -251,11 +251,11 @@ class Database:
                 self._writing_thread = None
 
     def _begin(self, *, durable: bool) -> None:
-        if durable is not self._synced:
+        if durable is not self._is_full_sync:
             self._writer.execute(f"PRAGMA synchronous={'FULL' if durable else 'NORMAL'}")
-            self._synced = durable
+            self._is_full_sync = durable
         self._writer.execute("BEGIN IMMEDIATE")
-        self._depth, self._durable, self._spoilt = 1, durable, False
+        self._depth, self._durable, self._batch_failed = 1, durable, False
         self._writing_thread = threading.get_ident()
 
     def _run_nested_batch(self, *, durable: bool) -> Generator[None, None, None]:
@@ -265,7 +265,7 @@ class Database:
         try:
             yield
         except BaseException:
-            self._spoilt = True
+            self._batch_failed = True
             raise
         finally:
             self._depth -= 1
@@ -277,7 +277,7 @@ class Database:
     @contextmanager
     def _acquire_read_connection(self) -> Generator[sqlite3.Connection, None, None]:
         """The connection to read from. A thread with an open batch reads from its own connection, with its changes."""
-        with self._translated:
+        with self._error_translator:
             if self._writing_thread == threading.get_ident():
                 yield self._writer
             else:
@@ -292,11 +292,11 @@ class Database:
         self, counter: str, scope: bytes, statement: str, *, first: int, **values: Any
     ) -> int:
         """The next number of a counter without gaps: `first`, or one more than the highest number in the table."""
-        last = self._last.get((counter, scope))
+        last = self._last_counter_values.get((counter, scope))
         if last is None:
             (highest,) = self._execute(statement, **values).fetchone()
             last = first - 1 if highest is None else int(highest)
-        self._last[counter, scope] = last + 1
+        self._last_counter_values[counter, scope] = last + 1
         return last + 1
 
     def _upsert_row(self, table: str, **columns: Any) -> None:

@@ -7,7 +7,7 @@ from typing import Final
 from comity.node.store.rows import Head
 from comity.protocol.serialization.identifiers import PRODUCTION
 
-PREVIEWS: Final = "preview"
+ALL_PREVIEWS: Final = "preview"
 """The name for all previews together. No realm has this name, because names of previews continue with a slash."""
 
 
@@ -22,7 +22,9 @@ def list_head_names(asset: str, realm: str) -> tuple[str, ...]:
     The head of all previews tells which generations are used.
     """
     return (
-        (asset,) if realm == PRODUCTION else (build_head_name(asset, realm), build_head_name(asset, PREVIEWS))
+        (asset,)
+        if realm == PRODUCTION
+        else (build_head_name(asset, realm), build_head_name(asset, ALL_PREVIEWS))
     )
 
 

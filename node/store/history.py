@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
-from comity.node.store.rows import PRUNED, Row, decode_record_row
+from comity.node.store.rows import PRUNED_KEY, Row, decode_record_row
 from comity.node.store.snapshot import open_read_only
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import INT_MAX
@@ -30,9 +30,9 @@ from comity.protocol.serialization.identifiers import Timestamp, matches_type, s
 from comity.protocol.serialization.kinds import KINDS, RecordKind
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
-PAGE: Final = 200
+RECORDS_PER_PAGE: Final = 200
 """Records of one read. An intent may have a megabyte."""
-_PARTS: Final = "SELECT id, header, signatures, body FROM"
+_SELECT_RECORD_PARTS: Final = "SELECT id, header, signatures, body FROM"
 _GAPS: Final = """
 SELECT before, own_index FROM (
     SELECT own_index, lag(own_index, 1, ?3 - 1) OVER (ORDER BY own_index) AS before FROM records
@@ -63,7 +63,7 @@ class HeaderSummary(msgspec.Struct, frozen=True, gc=False):
 
 
 class StoredRecord(msgspec.Struct, frozen=True, gc=False):
-    """A record that was verified earlier. It has the attributes that `relied_records.closure` reads.
+    """A record that was verified earlier. It has the attributes that `record_dependencies.iter_transitive_dependencies` reads.
 
     Attributes:
         parts: header, signatures and body, as bytes.
@@ -86,22 +86,24 @@ class StoredRecord(msgspec.Struct, frozen=True, gc=False):
 
     def encode(self) -> bytes:
         header, signatures, body = self.parts
-        return _write((PAYLOAD_TYPE, header, msgspec.Raw(signatures), body))
+        return _encode((PAYLOAD_TYPE, header, msgspec.Raw(signatures), body))
 
     def to_signed_record(self) -> SignedRecord:
         return decode_record_row((self.id, *self.parts))
 
 
-_write: Final = msgspec.msgpack.Encoder().encode
-_heading: Final = msgspec.msgpack.Decoder(HeaderSummary).decode
-_travelling: Final = msgspec.msgpack.Decoder(tuple[str, bytes, msgspec.Raw, bytes]).decode
-_BODIES: Final = {name: msgspec.msgpack.Decoder(kind.form).decode for name, kind in KINDS.items()}
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode_header: Final = msgspec.msgpack.Decoder(HeaderSummary).decode
+_decode_envelope: Final = msgspec.msgpack.Decoder(tuple[str, bytes, msgspec.Raw, bytes]).decode
+_BODY_DECODERS: Final = {name: msgspec.msgpack.Decoder(kind.form).decode for name, kind in KINDS.items()}
 
 
 def decode_header_summary(record: bytes, data: object) -> HeaderSummary | None:
     """The header in some bytes; None unless they hash to the id of a record."""
     try:
-        header = _heading(data) if isinstance(data, bytes) and compute_record_id(data) == record else None
+        header = (
+            _decode_header(data) if isinstance(data, bytes) and compute_record_id(data) == record else None
+        )
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
     return header if header is not None and header.kind in KINDS else None
@@ -122,7 +124,7 @@ def build_stored_record(
     try:
         if sha256(parts[2]) != header.body.digest:
             return None
-        body = _BODIES[header.kind](parts[2])
+        body = _BODY_DECODERS[header.kind](parts[2])
     except (msgspec.DecodeError, UnicodeDecodeError, TypeError):
         return None
     return StoredRecord(record, KINDS[header.kind], header, body, header.authority, parts)
@@ -130,7 +132,7 @@ def build_stored_record(
 
 def decode_stored_record(data: bytes) -> StoredRecord | None:
     """A record as it travels, after its verification."""
-    _, header, signatures, body = _travelling(data)
+    _, header, signatures, body = _decode_envelope(data)
     return _decode_row((compute_record_id(header), header, bytes(signatures), body))
 
 
@@ -143,20 +145,20 @@ class HistoryReader:
     """
 
     def __init__(self, connection: sqlite3.Connection, coalition: bytes) -> None:
-        self.connection, self._run, self.is_misfiled = connection, connection.execute, False
+        self.connection, self._execute, self.has_index_mismatch = connection, connection.execute, False
         connection.text_factory = partial(bytes.decode, errors="replace")
         self.coalition = coalition
-        self.read: dict[bytes, StoredRecord] = {}
+        self.cache: dict[bytes, StoredRecord] = {}
 
-    def find(self, wanted: bytes) -> StoredRecord | None:
-        record = self.read.get(wanted)
+    def find(self, record_id: bytes) -> StoredRecord | None:
+        record = self.cache.get(record_id)
         if record is None:
-            (record,) = self._select_records("records WHERE id = ?", wanted) or (None,)
+            (record,) = self._select_records("records WHERE id = ?", record_id) or (None,)
         return record
 
     def find_by_subject(self, subject: bytes) -> list[StoredRecord]:
         """The records whose header names a subject."""
-        tables = ("subjects", "unfiled")[: 1 + self.is_misfiled]
+        tables = ("subjects", "unfiled")[: 1 + self.has_index_mismatch]
         records = (
             e
             for t in tables
@@ -166,8 +168,8 @@ class HistoryReader:
 
     def list_governance_records(self, *kinds: str) -> list[StoredRecord]:
         """The records of some kinds in the governance log."""
-        marks = ", ".join("?" * len(kinds))
-        where = f"coalition = ? AND arrival IS NOT NULL AND +kind IN ({marks})"
+        placeholders = ", ".join("?" * len(kinds))
+        where = f"coalition = ? AND arrival IS NOT NULL AND +kind IN ({placeholders})"
         return [
             e
             for e in self._select_records(f"records WHERE {where}", self.coalition, *kinds)
@@ -175,9 +177,13 @@ class HistoryReader:
         ]
 
     def _select_records(self, source: str, *values: object) -> list[StoredRecord]:
-        records = [r for r in map(_decode_row, self._run(f"{_PARTS} {source}", values)) if r is not None]
+        records = [
+            r
+            for r in map(_decode_row, self._execute(f"{_SELECT_RECORD_PARTS} {source}", values))
+            if r is not None
+        ]
         for record in records:
-            self.read[record.id] = record
+            self.cache[record.id] = record
         return records
 
     def iter_records_in_period(self, kind: str, since: int, before: int) -> Iterator[StoredRecord]:
@@ -185,54 +191,58 @@ class HistoryReader:
         where = "kind = ? AND (at, id) > (?, ?) AND at < ? AND +coalition = ? ORDER BY at, id LIMIT ?"
         statement = f"SELECT id, header, signatures, body, at FROM records WHERE {where}"  # noqa: S608
         last = (since, b"")
-        while rows := self._run(statement, (kind, *last, before, self.coalition, PAGE)).fetchall():
+        while rows := self._execute(
+            statement, (kind, *last, before, self.coalition, RECORDS_PER_PAGE)
+        ).fetchall():
             yield from (r for r in map(_decode_row, rows) if r is not None and r.header.kind == kind)
             last = (rows[-1][4], rows[-1][0])
 
     def count(self, kind: str, since: int, before: int) -> int:
         statement = "SELECT count(*) FROM records WHERE kind = ? AND at >= ? AND at < ?"
-        return int(self._run(statement, (kind, since, before)).fetchone()[0])
+        return int(self._execute(statement, (kind, since, before)).fetchone()[0])
 
     def iter_log_gaps(
-        self, of_execution: range
+        self, execution_indexes: range
     ) -> Iterator[tuple[int, StoredRecord | None, StoredRecord | None]]:
         """The runs of numbers that the node's own records lack: how many, and the records before and after them."""
         where = "records WHERE coalition = ? AND log = ? AND own_index = ? AND own_index IS NOT NULL"
-        for log, numbers in (("execution", of_execution), ("governance", range(INT_MAX))):
-            for ends in self._run(_GAPS, (self.coalition, log, numbers.start, numbers.stop)).fetchall():
+        for log, numbers in (("execution", execution_indexes), ("governance", range(INT_MAX))):
+            for gap_bounds in self._execute(
+                _GAPS, (self.coalition, log, numbers.start, numbers.stop)
+            ).fetchall():
                 before, after = (
-                    next(iter(self._select_records(where, self.coalition, log, i)), None) for i in ends
+                    next(iter(self._select_records(where, self.coalition, log, i)), None) for i in gap_bounds
                 )
-                self.read.clear()
-                yield ends[1] - ends[0] - 1, before, after
+                self.cache.clear()
+                yield gap_bounds[1] - gap_bounds[0] - 1, before, after
 
     def read_latest_versions(self) -> dict[str, bytes]:
         """By asset: the newest version of one of its partitions."""
         statement = "SELECT CAST(asset AS TEXT), actuation FROM heads WHERE coalition = ?"
-        return dict(self._run(statement, (self.coalition,)))
+        return dict(self._execute(statement, (self.coalition,)))
 
     def count_withheld_rows(self, version: StoredRecord) -> int:
         """The rows that obligations took from a version, as far as the store still has their number."""
         statement = "SELECT total(rows) FROM withheld WHERE intent = ? AND asset = ? AND partition = ?"
         body = version.body
-        return int(self._run(statement, (body.intent, body.asset, body.partition)).fetchone()[0])
+        return int(self._execute(statement, (body.intent, body.asset, body.partition)).fetchone()[0])
 
     def read_latest_cosignature_times(self) -> dict[str, int]:
         """By witness: the time of its newest cosignature."""
         return dict(
-            self._run("SELECT witness, max(at) FROM witnessed WHERE typeof(at) = 'integer' GROUP BY 1")
+            self._execute("SELECT witness, max(at) FROM witnessed WHERE typeof(at) = 'integer' GROUP BY 1")
         )
 
     def read_prune_cutoff(self) -> int:
         """The time before which `comity node prune` has removed records; 0 if it never has."""
-        return self._read_timestamp_metadata(PRUNED)
+        return self._read_timestamp_metadata(PRUNED_KEY)
 
     def read_restore_time(self) -> int:
         """The time at which the store was last found to be a copy; 0 if it never was."""
         return self._read_timestamp_metadata("copied")
 
-    def _read_timestamp_metadata(self, fact: str) -> int:
-        row = self._run("SELECT CAST(value AS INTEGER) FROM facts WHERE name = ?", (fact,)).fetchone()
+    def _read_timestamp_metadata(self, key: str) -> int:
+        row = self._execute("SELECT CAST(value AS INTEGER) FROM facts WHERE name = ?", (key,)).fetchone()
         return int(row[0]) if row is not None and matches_type(row[0], Timestamp) else 0
 
 

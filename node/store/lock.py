@@ -13,7 +13,7 @@ from typing import Final
 from comity.protocol.errors import StoreError
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
-_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
+_GROUP_AND_OTHER_PERMISSIONS: Final = stat.S_IRWXG | stat.S_IRWXO
 
 
 class StoreInUseError(StoreError):
@@ -75,7 +75,7 @@ def ensure_private_file(path: Path) -> None:
         mode = stat.S_IMODE(os.fstat(descriptor).st_mode)
     finally:
         os.close(descriptor)
-    if mode & _OTHERS:
+    if mode & _GROUP_AND_OTHER_PERMISSIONS:
         raise StoreError(
             f"Other users can access the store {path} (mode {mode:04o}). To fix this, run: chmod 600 {path}"
         )

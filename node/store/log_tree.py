@@ -8,7 +8,7 @@ from comity.attestation.logs.tree import IncrementalMerkleTree, compute_left_sub
 from comity.node.store.queries import Store
 from comity.node.store.state_rows import SubtreeRootRow
 
-HASHED_AGAIN_MAX: Final = 63
+UNCACHED_LEAVES_MAX: Final = 63
 """Leaves of a subtree that is hashed each time. The stored roots above it take less than 2 bytes for each record."""
 
 
@@ -21,16 +21,16 @@ class LogTree:
     def compute_root(self, begin: int, end: int) -> bytes:
         """The root over the log's leaves from one index to before another; empty if the store lacks one of them."""
         count, position = end - begin, self._first + begin
-        if count <= HASHED_AGAIN_MAX:
+        if count <= UNCACHED_LEAVES_MAX:
             leaves = self._store.read_leaves(position, position + count)
             return IncrementalMerkleTree(leaves).compute_root() if len(leaves) == count else b""
-        is_whole = count.bit_count() == 1
-        if is_whole and (known := self._store.find(SubtreeRootRow, position, count)) is not None:
-            return known.root
+        is_complete_subtree = count.bit_count() == 1
+        if is_complete_subtree and (cached := self._store.find(SubtreeRootRow, position, count)) is not None:
+            return cached.root
         middle = begin + compute_left_subtree_size(count)
         if not (left := self.compute_root(begin, middle)) or not (right := self.compute_root(middle, end)):
             return b""
         root = hash_children(left, right)
-        if is_whole:
+        if is_complete_subtree:
             self._store.save(SubtreeRootRow(position, count, root))
         return root

@@ -3,7 +3,7 @@
 Methods are synchronous. A write survives a crash of the process. With `durable` it also survives a loss of power, at
 the cost of an fsync, so such a call belongs into a worker thread.
 
-The order of answers depends only on the set of records. Only the feed and `FiledRecord.place` show their arrival.
+The order of answers depends only on the set of records. Only the feed and `RecordRow.row_number` show their arrival.
 
 Tests and simulations have a store in memory with the same methods. One test suite covers both.
 """
@@ -17,12 +17,12 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import asdict
 
 from comity.node.store import sql_statements
-from comity.node.store.asset_index import FILED_KINDS, derive_index_rows
+from comity.node.store.asset_index import INDEXED_KINDS, derive_index_rows
 from comity.node.store.database import Database
 from comity.node.store.rows import (
     DAY_S,
     OBSERVATIONS_MAX,
-    PRUNED,
+    PRUNED_KEY,
     QUERY_ROWS_MAX,
     FeedCursor,
     FeedPage,
@@ -57,7 +57,7 @@ from comity.protocol.serialization.kinds import KINDS, Log
 RowT = TypeVar("RowT", bound=TableRow)
 _HEADS_PAGE: Final = 64
 """Heads that are read at once to find names. The further partitions of the last asset are skipped."""
-_PARTITIONS_AT_ONCE: Final = 200
+_PARTITIONS_PER_QUERY: Final = 200
 """Partitions that one query names. SQLite searches the names of parameters one by one."""
 
 
@@ -102,16 +102,16 @@ class Store(Database):
 
     def _put_record(self, record: SignedRecord, *, own: bool) -> tuple[int, bool]:
         """The row of the record, and whether it is new."""
-        held = self._execute(sql_statements.RECORD_ROW, id=record.id).fetchone()
-        if held is None:
+        existing = self._execute(sql_statements.RECORD_ROW, id=record.id).fetchone()
+        if existing is None:
             return self._insert(record, own=own), True
-        row, own_index, bodiless = held
+        row, own_index, is_body_missing = existing
         if own and own_index is None:
             index = self._allocate_own_index(record)
             self._execute(sql_statements.SET_OWN_INDEX, own_index=index, row=row)
             if not is_logged(record, self.node_keys):
                 self._append_leaf(record)
-        if bodiless and record.body_bytes is not None:
+        if is_body_missing and record.body_bytes is not None:
             self._execute(sql_statements.SET_BODY, body=record.body_bytes, row=row)
             self._index_by_asset(record, row)
         return row, False
@@ -125,7 +125,7 @@ class Store(Database):
             arrival = self._increment_counter(
                 "feed", coalition, sql_statements.LAST_ARRIVAL, first=1, coalition=coalition
             )
-            self._owes_sync |= not self._durable
+            self._needs_sync |= not self._durable
         own_index = self._allocate_own_index(record) if own else None
         self._execute(sql_statements.INSERT_RECORD, **build_record_columns(record, row, arrival, own_index))
         if own or is_logged(record, self.node_keys):
@@ -138,10 +138,10 @@ class Store(Database):
     def _append_leaf(self, record: SignedRecord) -> None:
         position = self._increment_counter("leaf", b"", sql_statements.LAST_LEAF, first=0)
         self._execute(sql_statements.INSERT_LEAF, position=position, id=record.id)
-        self._owes_sync |= not self._durable
+        self._needs_sync |= not self._durable
 
     def _index_by_asset(self, record: SignedRecord, row: int) -> None:
-        if record.header.kind in FILED_KINDS:
+        if record.header.kind in INDEXED_KINDS:
             for derived in derive_index_rows(build_record_row(record, row)):
                 self._upsert_row(derived.table, **asdict(derived))
 
@@ -153,8 +153,8 @@ class Store(Database):
 
     def get(self, ids: Iterable[bytes]) -> list[SignedRecord]:
         """The records that are held, in the order asked for."""
-        answers = (self._fetch_rows(sql_statements.RECORD, id=record_id) for record_id in ids)
-        return [decode_record_row(row) for rows in answers for row in rows]
+        results = (self._fetch_rows(sql_statements.RECORD, id=record_id) for record_id in ids)
+        return [decode_record_row(row) for rows in results for row in rows]
 
     def find_existing_ids(self, ids: Iterable[bytes]) -> frozenset[bytes]:
         """The ids of those records that are held, with or without a body."""
@@ -186,7 +186,9 @@ class Store(Database):
         values = {"subject": subject, "after": after, "limit": limit}
         return [
             decode_record_row(row)
-            for row in self._fetch_matching_rows(sql_statements.ABOUT, equal, *conditions, **values)
+            for row in self._fetch_matching_rows(
+                sql_statements.RECORDS_BY_SUBJECT, equal, *conditions, **values
+            )
         ]
 
     def list_rows_by_subject(
@@ -196,12 +198,14 @@ class Store(Database):
 
         They are in the order in which they were stored. So reading a few of very many records costs only a few reads.
         """
-        return self._fetch_record_rows(sql_statements.FILED, subject=subject, after=after, limit=limit)
+        return self._fetch_record_rows(
+            sql_statements.ROWS_BY_SUBJECT, subject=subject, after=after, limit=limit
+        )
 
     def index_under_subject(self, subject: bytes, record: bytes) -> None:
         """Let `about(subject)` find a held record whose header does not name the subject. This is permanent."""
         with self.open_batch():
-            self._execute(sql_statements.FILE_UNDER, subject=subject, id=record)
+            self._execute(sql_statements.INDEX_UNDER_SUBJECT, subject=subject, id=record)
 
     def find_by_kind(
         self,
@@ -231,7 +235,7 @@ class Store(Database):
         values = {"kind": kind, "since": since, "at": at, "id": last, "limit": limit}
         return [
             decode_record_row(row)
-            for row in self._fetch_matching_rows(sql_statements.OF_KIND, equal, *conditions, **values)
+            for row in self._fetch_matching_rows(sql_statements.RECORDS_BY_KIND, equal, *conditions, **values)
         ]
 
     def count(self, kind: str, *, since: int, before: tuple[int, bytes], limit: int) -> int:
@@ -252,12 +256,13 @@ class Store(Database):
     def list_row_numbers(self, kind: str, since: int, after: int) -> list[int]:
         """The places after a given one of the records of a kind from the time `since` on, in ascending order."""
         return sorted(
-            row[0] for row in self._fetch_rows(sql_statements.PLACES, kind=kind, since=since, after=after)
+            row[0]
+            for row in self._fetch_rows(sql_statements.ROW_NUMBERS, kind=kind, since=since, after=after)
         )
 
     def _truncate_wal(self) -> None:
         """Empty the WAL, which has the pages with erased bytes. It stays if another program still reads it."""
-        with self._write_lock, self._read_lock, self._translated:
+        with self._write_lock, self._read_lock, self._error_translator:
             self._writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
 
     def read_feed_page(self, coalition: bytes, after: int, *, records_max: int, bytes_max: int) -> FeedPage:
@@ -278,7 +283,7 @@ class Store(Database):
         return page
 
     def read_feed_headers(self, coalition: bytes, count: int) -> list[tuple[bytes, bytes, bytes]]:
-        """The first records of the feed: id, header, and `signature_bytes`. Nothing is checked."""
+        """The first records of the feed: id, header, and `encode_signatures`. Nothing is checked."""
         rows = self._fetch_rows(sql_statements.FEED, coalition=coalition, after=0, limit=count)
         return [(row[1], row[2], row[3]) for row in rows]
 
@@ -305,9 +310,11 @@ class Store(Database):
 
     def read_prune_cutoff(self) -> int:
         """The time before which records were pruned, as the store notes it without a signature; 0 if none were."""
-        return next((int(row[0]) for row in self._fetch_rows(sql_statements.FACT, name=PRUNED)), 0)
+        return next(
+            (int(row[0]) for row in self._fetch_rows(sql_statements.METADATA_VALUE, name=PRUNED_KEY)), 0
+        )
 
-    # Records by asset (`by_asset`). The time of an answer does not grow with the records of other assets.
+    # Records by asset (`asset_index`). The time of an answer does not grow with the records of other assets.
 
     def find_intent_ids(
         self,
@@ -334,15 +341,17 @@ class Store(Database):
             conditions.append("at <= :at AND (at, id) < (:at, :id)")
         at, last = before or (None, None)
         values = {"coalition": coalition, "partition": partition, "since": since, "at": at, "id": last}
-        statement = sql_statements.ASKING_BY_ARRIVAL if by_arrival else sql_statements.ASKING
+        statement = sql_statements.INTENT_IDS_BY_ARRIVAL if by_arrival else sql_statements.INTENT_IDS
         return [
             row[0] for row in self._fetch_matching_rows(statement, equal, *conditions, **values, limit=limit)
         ]
 
-    def find_runs_by_prefix(self, coalition: bytes, beginning: str) -> list[str]:
+    def find_runs_by_prefix(self, coalition: bytes, prefix: str) -> list[str]:
         """The runs that intents name and that begin with a text, in their order. At most `QUERY_ROWS_MAX`."""
-        limits = {"first": beginning, "last": beginning + chr(sys.maxunicode), "limit": QUERY_ROWS_MAX}
-        return [row[0] for row in self._fetch_rows(sql_statements.RUNS_ASKING, coalition=coalition, **limits)]
+        limits = {"first": prefix, "last": prefix + chr(sys.maxunicode), "limit": QUERY_ROWS_MAX}
+        return [
+            row[0] for row in self._fetch_rows(sql_statements.RUNS_BY_PREFIX, coalition=coalition, **limits)
+        ]
 
     def list_versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[RecordRow]:
         """The promoted actuations of an asset in all realms, after a place and in the order of `filed`."""
@@ -358,7 +367,9 @@ class Store(Database):
 
     def list_derived_versions(self, version: bytes, after: int, limit: int) -> list[RecordRow]:
         """As `versions`, those that have a version among their inputs."""
-        return self._fetch_record_rows(sql_statements.MADE_FROM, version=version, after=after, limit=limit)
+        return self._fetch_record_rows(
+            sql_statements.DERIVED_VERSIONS, version=version, after=after, limit=limit
+        )
 
     def add_input(self, version: bytes, actuation: bytes) -> None:
         """Let `made_from(version)` find a held actuation whose body does not name the version."""
@@ -373,11 +384,12 @@ class Store(Database):
             for row in self._fetch_rows(sql_statements.READERS, version=version)
         }
 
-    def get_by_row_numbers(self, places: Iterable[int]) -> list[RecordRow]:
+    def get_by_row_numbers(self, row_numbers: Iterable[int]) -> list[RecordRow]:
         """The records that are held, in the order asked for."""
         with self._acquire_read_connection() as connection:
             rows = (
-                connection.execute(sql_statements.AT_PLACE, {"row": place}).fetchone() for place in places
+                connection.execute(sql_statements.RECORD_BY_ROW_NUMBER, {"row": row_number}).fetchone()
+                for row_number in row_numbers
             )
             return [RecordRow(*row) for row in rows if row is not None]
 
@@ -424,7 +436,7 @@ class Store(Database):
         partition: str,
         attempt: int,
         record: SignedRecord,
-        also: Sequence[str] = (),
+        other_partitions: Sequence[str] = (),
     ) -> SignedRecord:
         """Keep the start of an attempt under a permit, durably, or return the start that was kept before.
 
@@ -437,7 +449,7 @@ class Store(Database):
             LocalProtocolError: not a start.
         """
         require_kind(record, "start")
-        partitions, coalition = (partition, *also), get_coalition_id(record)
+        partitions, coalition = (partition, *other_partitions), get_coalition_id(record)
         return self._put_once(
             [compute_start_key(coalition, permit, asset, key, attempt) for key in partitions],
             record,
@@ -447,9 +459,9 @@ class Store(Database):
     def _put_once(self, slots: Sequence[bytes], record: SignedRecord, *, durable: bool) -> SignedRecord:
         with self.open_batch(durable=durable):
             for slot in slots:
-                held = self._execute(sql_statements.ONCE, slot=slot).fetchone()
-                if held is not None:
-                    return decode_record_row(held)
+                existing = self._execute(sql_statements.ONCE, slot=slot).fetchone()
+                if existing is not None:
+                    return decode_record_row(existing)
             row, _ = self._put_record(record, own=True)
             for slot in slots:
                 self._execute(sql_statements.INSERT_ONCE, slot=slot, row=row)
@@ -462,32 +474,33 @@ class Store(Database):
         with self.open_batch():
             self._upsert_row(row.table, **asdict(row))
 
-    def find(self, form: type[RowT], *key: object) -> RowT | None:
+    def find(self, row_type: type[RowT], *key: object) -> RowT | None:
         """The row with a key, which is the values of its first fields."""
         with self._acquire_read_connection() as connection:
             rows = connection.execute(
-                sql_statements.build_keyed_statement("SELECT *", form, len(key)), key
+                sql_statements.build_keyed_statement("SELECT *", row_type, len(key)), key
             ).fetchall()
-        return form.from_columns(rows[0]) if rows else None
+        return row_type.from_columns(rows[0]) if rows else None
 
-    def find_all(self, form: type[RowT], key: object, *, last: int = -1) -> list[RowT]:
+    def find_all(self, row_type: type[RowT], key: object, *, last: int = -1) -> list[RowT]:
         """The rows whose first field is `key`, or the last few of them, in the order of their second field."""
-        order = f" ORDER BY {form.__struct_fields__[1]} DESC LIMIT ?"
+        order = f" ORDER BY {row_type.__struct_fields__[1]} DESC LIMIT ?"
         with self._acquire_read_connection() as connection:
             rows = connection.execute(
-                sql_statements.build_keyed_statement("SELECT *", form, 1) + order, (key, last)
+                sql_statements.build_keyed_statement("SELECT *", row_type, 1) + order, (key, last)
             ).fetchall()
-        return [form.from_columns(row) for row in reversed(rows)]
+        return [row_type.from_columns(row) for row in reversed(rows)]
 
     def find_assets_by_dataset(self, namespace: str, name: str) -> list[str]:
         """The assets with a newest version in a place, in any realm."""
         return [
-            asset for (asset,) in self._fetch_rows(sql_statements.ASSETS_AT, namespace=namespace, name=name)
+            asset
+            for (asset,) in self._fetch_rows(sql_statements.ASSETS_BY_DATASET, namespace=namespace, name=name)
         ]
 
-    def delete(self, form: type[TableRow], *key: object) -> None:
+    def delete(self, row_type: type[TableRow], *key: object) -> None:
         with self.open_batch():
-            self._writer.execute(sql_statements.build_keyed_statement("DELETE", form, len(key)), key)
+            self._writer.execute(sql_statements.build_keyed_statement("DELETE", row_type, len(key)), key)
 
     def save_intent(self, row: IntentRow) -> None:
         """Keep the newest state of an intent of this node."""
@@ -512,17 +525,17 @@ class Store(Database):
             LocalProtocolError: more than `STATUSES_MAX` statuses.
         """
         equal = {"dedup": dedup, "run": run, "step": step}
-        wanted = normalize_status_filter(status)
-        if wanted == ():
+        status_filter = normalize_status_filter(status)
+        if status_filter == ():
             return []
-        statuses = {f"status_{index}": word for index, word in enumerate(wanted or ())}
+        statuses = {f"status_{index}": status_value for index, status_value in enumerate(status_filter or ())}
         conditions = [f"status IN ({', '.join(f':{name}' for name in statuses)})"] if statuses else []
         rows = self._fetch_matching_rows(sql_statements.INTENTS, equal, *conditions, **statuses, limit=limit)
         return [IntentRow(*row) for row in rows]
 
     def count_intents_by_status(self) -> dict[str, int]:
         """The number of this node's intents by status. It reads all of them: a quarter of a second for a million."""
-        return dict(self._fetch_rows(sql_statements.STANDINGS))
+        return dict(self._fetch_rows(sql_statements.INTENT_COUNTS_BY_STATUS))
 
     def count_decisions_by_day(self, begin: int, end: int) -> dict[tuple[int, str], int]:
         """The number of held permits and refusals by day and kind, from the time `begin` to before `end`.
@@ -543,7 +556,7 @@ class Store(Database):
     def list_run_rows(self, run: str) -> list[RunRow]:
         """All rows of a run: the row of the run itself, and then the rows with an intent, in the order of its id."""
         return [
-            RunRow(*row) for row in self._fetch_rows(sql_statements.OF_RUN, run=run, limit=QUERY_ROWS_MAX)
+            RunRow(*row) for row in self._fetch_rows(sql_statements.RUN_ROWS, run=run, limit=QUERY_ROWS_MAX)
         ]
 
     def list_runs(self, *, same: bytes | None = None, limit: int = QUERY_ROWS_MAX) -> list[RunRow]:
@@ -556,7 +569,7 @@ class Store(Database):
     def delete_run(self, run: str) -> None:
         """Delete the row of a run itself. The rows with an intent stay."""
         with self.open_batch():
-            self._execute(sql_statements.FORGET_RUN, run=run)
+            self._execute(sql_statements.DELETE_RUN, run=run)
 
     def advance_head(self, head: Head) -> Head:
         """Keep a slot's head if its generation is higher than that of the kept head. Returns the head in force.
@@ -564,7 +577,7 @@ class Store(Database):
         If both have the same generation, the first head stays: the caller has seen two actuations of one slot.
         """
         with self.open_batch():
-            self._execute(sql_statements.RAISE_HEAD, **get_column_values(head))
+            self._execute(sql_statements.ADVANCE_HEAD, **get_column_values(head))
             return self.list_heads(head.asset, head.partition, coalition=head.coalition)[0]
 
     def list_heads(
@@ -578,11 +591,11 @@ class Store(Database):
     def list_partition_heads(self, asset: str, partitions: Collection[str], coalition: bytes) -> list[Head]:
         """The heads of some partitions of an asset, by partition."""
         names, heads = sorted(set(partitions)), list[Head]()
-        for first in range(0, len(names), _PARTITIONS_AT_ONCE):
-            page = {f"p{at}": name for at, name in enumerate(names[first : first + _PARTITIONS_AT_ONCE])}
-            among = f"partition IN (:{', :'.join(page)})"
+        for first in range(0, len(names), _PARTITIONS_PER_QUERY):
+            page = {f"p{at}": name for at, name in enumerate(names[first : first + _PARTITIONS_PER_QUERY])}
+            condition = f"partition IN (:{', :'.join(page)})"
             rows = self._fetch_matching_rows(
-                sql_statements.HEADS, {"coalition": coalition}, among, asset=asset, limit=-1, **page
+                sql_statements.HEADS, {"coalition": coalition}, condition, asset=asset, limit=-1, **page
             )
             heads += [Head(*row) for row in rows]
         return heads
@@ -592,7 +605,7 @@ class Store(Database):
         # "0" follows "/" in ASCII, so all names that begin with the domain and a slash lie between the two limits.
         first, last = max(f"{domain}/", after), f"{domain}0"
         rows = self._fetch_rows(
-            sql_statements.HEADS_BELOW, first=first, last=last, coalition=coalition, limit=limit
+            sql_statements.DOMAIN_HEADS, first=first, last=last, coalition=coalition, limit=limit
         )
         return [Head(*row) for row in rows]
 
@@ -616,7 +629,9 @@ class Store(Database):
     def erase_withheld_values(self, before: int) -> None:
         """Erase the withheld values of intents that last changed before a time. The numbers of rows stay."""
         with self.open_batch():
-            erased = self._execute(sql_statements.FORGET_WITHHELD, before=before, none=pack([])).rowcount
+            erased = self._execute(
+                sql_statements.ERASE_WITHHELD_VALUES, before=before, none=pack([])
+            ).rowcount
             outermost = self._depth == 1
         if erased and outermost:
             self._truncate_wal()
@@ -635,7 +650,7 @@ class Store(Database):
     def delete_old_observations(self, before: int) -> None:
         """Delete observations that were last updated before a time, and the oldest beyond `OBSERVATIONS_MAX`."""
         with self.open_batch():
-            self._execute(sql_statements.FORGET_OBSERVATIONS, before=before, most=OBSERVATIONS_MAX)
+            self._execute(sql_statements.DELETE_OLD_OBSERVATIONS, before=before, most=OBSERVATIONS_MAX)
 
 
 def find_subject_records_per_member(

@@ -18,14 +18,14 @@ from typing import Final, Self
 from comity.node.retention_rules import TABLES
 from comity.node.store.lock import StoreInUseError
 from comity.node.store.queries import Store
-from comity.node.store.rows import PRUNED, Row, decode_record_row
-from comity.node.store.sql_statements import ABOUT, RECORD, add_conditions
+from comity.node.store.rows import PRUNED_KEY, Row, decode_record_row
+from comity.node.store.sql_statements import RECORD, RECORDS_BY_SUBJECT, add_conditions
 from comity.node.store.translated_errors import StoreErrorTranslator
 from comity.protocol.serialization.envelope import SignedRecord
 
-REMOVED_TOGETHER: Final = 2_000
+DELETE_BATCH_SIZE: Final = 2_000
 """Records of one transaction: a few megabytes."""
-_SCANNED: Final = (
+_SELECT_PAGE: Final = (
     "SELECT row, id, header, signatures, body FROM records WHERE row > ? ORDER BY row LIMIT 1000"
 )
 _NEWEST: Final = (
@@ -37,7 +37,7 @@ _LEAVES: Final = """
 SELECT count(*), coalesce(max(position) + 1, 0) FROM leaves CROSS JOIN records USING (id)
 WHERE +row IN (SELECT value FROM json_each(?))
 """
-_RANGES: Final = list(pairwise([*(bytes([first]) for first in range(256)), b"\xff" * 64]))
+_KEY_RANGES: Final = list(pairwise([*(bytes([first]) for first in range(256)), b"\xff" * 64]))
 """Ranges of keys, so that no transaction is large."""
 
 
@@ -55,14 +55,16 @@ class StorePruner:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._translated = StoreErrorTranslator(path)
-        self.held: Store | None = None
-        with self._translated, ExitStack() as undo:
+        self._error_translator = StoreErrorTranslator(path)
+        self.locked_store: Store | None = None
+        with self._error_translator, ExitStack() as undo:
             with suppress(StoreInUseError):
-                self.held = undo.enter_context(closing(Store(path)))
-            self.is_free = self.held is not None
+                self.locked_store = undo.enter_context(closing(Store(path)))
+            self.is_node_stopped = self.locked_store is not None
             self._connection = undo.enter_context(closing(sqlite3.connect(path, isolation_level=None)))
-            self._connection.execute("PRAGMA secure_delete=ON" if self.is_free else "PRAGMA query_only=ON")
+            self._connection.execute(
+                "PRAGMA secure_delete=ON" if self.is_node_stopped else "PRAGMA query_only=ON"
+            )
             self._close = undo.pop_all().close
 
     def __enter__(self) -> Self:
@@ -72,7 +74,7 @@ class StorePruner:
         self._close()
 
     def _fetch_rows(self, statement: str, values: Sequence[object] | Mapping[str, object] = ()) -> list[Row]:
-        with self._translated:
+        with self._error_translator:
             return self._connection.execute(statement, values).fetchall()
 
     def get(self, record_id: bytes) -> SignedRecord | None:
@@ -84,12 +86,15 @@ class StorePruner:
         equal = {"kind": kind, "member": member}
         # SQLite takes a negative limit for none.
         values = {**equal, "subject": version, "after": b"", "limit": -1}
-        return [decode_record_row(row) for row in self._fetch_rows(add_conditions(ABOUT, equal), values)]
+        return [
+            decode_record_row(row)
+            for row in self._fetch_rows(add_conditions(RECORDS_BY_SUBJECT, equal), values)
+        ]
 
     def iter_records(self) -> Iterator[tuple[int, SignedRecord]]:
         """All records, each with its row, in the order in which they were stored."""
         last = 0
-        while rows := self._fetch_rows(_SCANNED, (last,)):
+        while rows := self._fetch_rows(_SELECT_PAGE, (last,)):
             for row, *record in rows:
                 yield row, decode_record_row(tuple(record))
             last = rows[-1][0]
@@ -119,15 +124,15 @@ class StorePruner:
         """Note that records from before a time are removed, for the answers of `comity uses`."""
         later = "max(CAST(value AS INTEGER), CAST(excluded.value AS INTEGER))"
         statement = f"INSERT INTO facts VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET value = {later}"  # noqa: S608
-        self._fetch_rows(statement, (PRUNED, str(before)))
+        self._fetch_rows(statement, (PRUNED_KEY, str(before)))
 
     def remove(self, rows: Sequence[int]) -> None:
         """Remove records, a part in each transaction."""
-        for first in range(0, len(rows), REMOVED_TOGETHER):
-            part = [(row,) for row in rows[first : first + REMOVED_TOGETHER]]
-            with self._translated, self._connection:
+        for first in range(0, len(rows), DELETE_BATCH_SIZE):
+            batch = [(row,) for row in rows[first : first + DELETE_BATCH_SIZE]]
+            with self._error_translator, self._connection:
                 self._connection.execute("BEGIN IMMEDIATE")
-                self._connection.executemany("DELETE FROM records WHERE row = ?", part)
+                self._connection.executemany("DELETE FROM records WHERE row = ?", batch)
 
     def remove_orphans(self) -> None:
         """Remove what the store keeps about records that are gone."""
@@ -138,15 +143,15 @@ class StorePruner:
             statement = f"DELETE FROM {name} AS pruned WHERE {table.pruning}"  # noqa: S608  our own text
             if key:
                 statement += f" AND {key} >= ? AND {key} < ? AND length({key}) > 0"
-            ranges: Sequence[Sequence[bytes]] = [*_RANGES] if key else [()]
+            ranges: Sequence[Sequence[bytes]] = [*_KEY_RANGES] if key else [()]
             for bounds in ranges:
-                with self._translated, self._connection:
+                with self._error_translator, self._connection:
                     self._connection.execute("BEGIN IMMEDIATE")
                     self._connection.execute(statement, bounds)
 
     def compact(self) -> bool:
         """Give the free space back to the disk. Returns False if the disk has too little room for the copy."""
-        with self._translated:
+        with self._error_translator:
             if shutil.disk_usage(self._path.parent).free < 2 * self._path.stat().st_size:
                 return False
             self._connection.execute("VACUUM")

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from comity.protocol.errors import DecodeError, LocalProtocolError, StoreError
-from comity.protocol.limits import ITEMS_MAX, RECORD_BYTES_MAX
+from comity.protocol.limits import INTENT_PARTITIONS_MAX, RECORD_BYTES_MAX
 from comity.protocol.serialization.encoding import (
     CanonicalStruct,
     decode_value,
@@ -27,20 +27,20 @@ INCARNATION_BYTES: Final = 16
 QUERY_ROWS_MAX: Final = 1_000
 """Rows of one answer: about 1 MiB of ordinary records, read in some 50 ms. Ask for the next page to get more."""
 DAY_S: Final = 86_400
-"""Seconds of a day, by which `decisions_by_day` counts."""
+"""Seconds of a day, by which `count_decisions_by_day` counts."""
 STATUSES_MAX: Final = 16
 """Statuses that one query may name: a node has fewer."""
 OBSERVATIONS_MAX: Final = 10_000
 """Observations that a store keeps: some ten reasons for each of a thousand assets."""
 WITHHELD_BYTES_MAX: Final = 1_048_576
 """Bytes of the values in one withheld row, in canonical form. The limit is that of a body: a row is read as a whole."""
-PRUNED: Final = "pruned"
+PRUNED_KEY: Final = "pruned"
 """The fact that says before which time records were removed."""
 
 StructT = TypeVar("StructT", bound=CanonicalStruct)
 Row = tuple[Any, ...]
 _SIGNATURES: Final[Any] = tuple[tuple[bytes, str, bytes], ...]
-_WITHHELD: Final = ("intent", "asset", "partition", "obligation", "column", "rows", "values")
+_WITHHELD_COLUMNS: Final = ("intent", "asset", "partition", "obligation", "column", "rows", "values")
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ class RecordRow:
         body: None if it was erased, or has not arrived.
     """
 
-    place: int
+    row_number: int
     id: bytes
     kind: str
     member: str
@@ -85,9 +85,9 @@ class RecordRow:
     header: bytes
     body: bytes | None
 
-    def read_body(self, form: type[StructT]) -> StructT | None:
+    def read_body(self, struct_type: type[StructT]) -> StructT | None:
         """The body; None if it is missing, sealed, or of another form."""
-        return _try_decode(self.body or b"", form)
+        return _try_decode(self.body or b"", struct_type)
 
     def read_header(self) -> Header | None:
         return _try_decode(self.header, Header)
@@ -104,12 +104,12 @@ def iter_pages(query: Callable[[int, int], list[RecordRow]], size: int) -> Itera
         yield page
         if len(page) < size:
             return
-        after = page[-1].place
+        after = page[-1].row_number
 
 
-def _try_decode(data: bytes, form: type[StructT]) -> StructT | None:
+def _try_decode(data: bytes, struct_type: type[StructT]) -> StructT | None:
     try:
-        return msgspec.msgpack.decode(data, type=form)
+        return msgspec.msgpack.decode(data, type=struct_type)
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
 
@@ -269,13 +269,13 @@ def encode_withheld_values(row: WithheldRow) -> bytes:
     """The values of a withheld row, in canonical bytes.
 
     Raises:
-        LocalProtocolError: more than `ITEMS_MAX` values or `WITHHELD_BYTES_MAX` bytes, or one text too long.
+        LocalProtocolError: more than `INTENT_PARTITIONS_MAX` values or `WITHHELD_BYTES_MAX` bytes, or one text too long.
     """
     packed = encode(list(row.values))
-    if len(row.values) > ITEMS_MAX or len(packed) > WITHHELD_BYTES_MAX:
+    if len(row.values) > INTENT_PARTITIONS_MAX or len(packed) > WITHHELD_BYTES_MAX:
         raise LocalProtocolError(
             f"cannot store {len(row.values)} withheld values ({len(packed)} bytes); the limits are"
-            f" {ITEMS_MAX} values and {WITHHELD_BYTES_MAX} bytes"
+            f" {INTENT_PARTITIONS_MAX} values and {WITHHELD_BYTES_MAX} bytes"
         )
     return packed
 
@@ -288,12 +288,12 @@ def normalize_status_filter(status: Collection[str] | None) -> tuple[str, ...] |
     """
     if status is None:
         return None
-    wanted = tuple(sorted(set(status)))
-    if len(wanted) > STATUSES_MAX:
+    statuses = tuple(sorted(set(status)))
+    if len(statuses) > STATUSES_MAX:
         raise LocalProtocolError(
-            f"the query filters on {len(wanted)} statuses, but the limit is {STATUSES_MAX}"
+            f"the query filters on {len(statuses)} statuses, but the limit is {STATUSES_MAX}"
         )
-    return wanted
+    return statuses
 
 
 def build_record_columns(
@@ -355,11 +355,13 @@ def decode_withheld_row(row: Row) -> WithheldRow:
     Raises:
         StoreError: the row is damaged.
     """
-    *known, packed = row
+    *leading_columns, packed = row
     try:
         values: Any = decode_value(packed, WITHHELD_BYTES_MAX) if isinstance(packed, bytes) else None
         # A column of SQLite holds a value of any type.
-        return msgspec.convert(dict(zip(_WITHHELD, (*known, values), strict=True)), WithheldRow)
+        return msgspec.convert(
+            dict(zip(_WITHHELD_COLUMNS, (*leading_columns, values), strict=True)), WithheldRow
+        )
     except (DecodeError, msgspec.ValidationError) as exc:
         raise StoreError(f"The withheld values for {row[1]!r} are corrupted in the store: {exc}") from exc
 

@@ -14,9 +14,9 @@ from comity.protocol.limits import INT_MAX, LATE_S
 from comity.protocol.serialization.identifiers import DIGEST_BYTES, sha256
 from comity.protocol.serialization.kinds import KINDS
 
-_PAGE: Final = 1_000
+_PAGE_SIZE: Final = 1_000
 """Headers of one read. No read stays open for long, so the node's housekeeping does not wait."""
-_TABLES: Final = """
+_CREATE_TEMP_TABLES: Final = """
 CREATE TEMP TABLE places (place INTEGER PRIMARY KEY, position, id);
 CREATE TEMP TABLE filed (row INTEGER PRIMARY KEY, subjects);
 CREATE TEMP TABLE unfiled (subject, row, PRIMARY KEY (subject, row));
@@ -24,7 +24,7 @@ CREATE TEMP TABLE matters (id PRIMARY KEY, at);
 CREATE INDEX matters_at ON matters (at, id);
 BEGIN;
 """
-_FILED: Final = """
+_COPY_SUBJECT_INDEX: Final = """
 INSERT INTO filed SELECT row, group_concat(hex(subject)) FROM subjects
 WHERE length(subject) = 32 AND typeof(subject) = 'blob' AND typeof(row) = 'integer' GROUP BY row
 """
@@ -32,11 +32,11 @@ _LOGS: Final = """
 SELECT CAST(origin AS TEXT), CAST(first AS INTEGER), length(ahead) FROM logs
 WHERE origin IS NOT NULL AND first IS NOT NULL ORDER BY 2
 """
-_PLACES: Final = """
+_NUMBER_LEAVES: Final = """
 INSERT INTO places SELECT row_number() OVER (ORDER BY position) - 1, position, CAST(id AS BLOB) FROM leaves
 WHERE position >= ?
 """
-_KEPT: Final = """
+_CHECKPOINTS: Final = """
 WITH kept AS (SELECT * FROM checkpoints WHERE origin = ?1 AND note IS NOT NULL),
 early AS (SELECT * FROM kept WHERE size < coalesce((SELECT min(size) FROM kept WHERE at >= ?2), 9e18))
 SELECT CAST(note AS BLOB), CAST(at AS INTEGER), witnesses FROM kept
@@ -72,67 +72,72 @@ class StoreScan:
     _SOURCE = "records"
 
     def __init__(self, store: HistoryReader, since: int, before: int) -> None:
-        self._store, self._period, self.places = store, (since, before), list[int]()
-        self.numbers = range(INT_MAX)
-        self._run = run = store.connection.execute
+        self._store, self._period, self.period_leaf_bounds = store, (since, before), list[int]()
+        self.own_index_range = range(INT_MAX)
+        self._execute = run = store.connection.execute
         store.connection.isolation_level = None
-        store.connection.executescript(_TABLES)
-        self._rows = run("SELECT coalesce(min(row), 1), coalesce(max(row), 0) FROM records").fetchone()
+        store.connection.executescript(_CREATE_TEMP_TABLES)
+        self._row_bounds = run("SELECT coalesce(min(row), 1), coalesce(max(row), 0) FROM records").fetchone()
         has_logs = run("SELECT 1 FROM sqlite_master WHERE name = 'logs'").fetchall()
         logs = run(_LOGS).fetchall() if has_logs else []
-        before_end = self._fill_temp_tables([first for _, first, _ in logs])
-        self.logs: dict[str, int] = {e[0]: before_end[n + 1] - before_end[n] for n, e in enumerate(logs)}
-        self.kept = {
-            origin: self._select_checkpoints(run(_KEPT, (origin, since - LATE_S)).fetchall())
+        leaf_offsets = self._fill_temp_tables([first for _, first, _ in logs])
+        self.logs: dict[str, int] = {e[0]: leaf_offsets[n + 1] - leaf_offsets[n] for n, e in enumerate(logs)}
+        self.checkpoints = {
+            origin: self._select_checkpoints(run(_CHECKPOINTS, (origin, since - LATE_S)).fetchall())
             for origin in self.logs
         }
-        self.witnessed = {origin: run(_WITNESSED, (origin,)).fetchall() for origin in self.logs}
-        self.is_set_back = any(log[2] for log in logs[-1:])
+        self.cosignatures = {origin: run(_WITNESSED, (origin,)).fetchall() for origin in self.logs}
+        self.is_rolled_back = any(log[2] for log in logs[-1:])
         run("COMMIT")
         run("CREATE INDEX places_id ON places (id)")
 
-    def _fill_temp_tables(self, firsts: list[int]) -> list[int]:
+    def _fill_temp_tables(self, log_starts: list[int]) -> list[int]:
         """Fill the temporary tables. Returns the place of each log's first position, and the number of all leaves."""
-        self._run(_FILED)
-        if firsts:
-            self._run(_PLACES, (firsts[0],))
+        self._execute(_COPY_SUBJECT_INDEX)
+        if log_starts:
+            self._execute(_NUMBER_LEAVES, (log_starts[0],))
         count = "SELECT count(*) FROM places WHERE position < ?"
-        return [self._run(count, (end,)).fetchone()[0] for end in (*firsts, INT_MAX)]
+        return [self._execute(count, (end,)).fetchone()[0] for end in (*log_starts, INT_MAX)]
 
     def _select_checkpoints(self, checkpoints: list[tuple[bytes, int, int]]) -> list[bytes]:
         """The notes that the report needs. Each checkpoint is a note, its time and its number of witnesses."""
         return [note for note, _, _ in checkpoints]
 
     def iter_checked_records(
-        self, add: Callable[[str], None], progress: Callable[[str, int, int], object]
+        self, add_finding: Callable[[str], None], progress: Callable[[str, int, int], object]
     ) -> Iterator[tuple[bytes, HeaderSummary, int | None, bool]]:
         """Each record with a sound header: its id, its header, its first place, and whether it is numbered as own.
 
         Args:
             add: takes each difference between a row and its signed header.
         """
-        (first, last), (since, before) = self._rows, self._period
+        (first, last), (since, before) = self._row_bounds, self._period
         while first <= last:
-            rows = self._run(_RECORDS.format(self._SOURCE), (first, last, _PAGE))
+            rows = self._execute(_RECORDS.format(self._SOURCE), (first, last, _PAGE_SIZE))
             progress("checking the store", max(first, 0), last)
             page, first = list[tuple[bytes, HeaderSummary, int | None, bool]](), last + 1
-            for row, record, data, body, own_index, subjects, place, *columns in rows:
+            for row, record, data, body, own_index, subjects, leaf_index, *columns in rows:
                 first, header = row + 1, decode_header_summary(record, data)
                 if header is None:
-                    add(f"The header of record {record.hex()} was modified in the store.")
+                    add_finding(f"The header of record {record.hex()} was modified in the store.")
                     continue
-                is_sound = isinstance(body, bytes) and sha256(body) == header.body.digest
-                if not is_sound and (body is not None or place is not None):
-                    add(f"The body of {header.describe_record(record)} was modified or removed in the store.")
+                is_body_valid = isinstance(body, bytes) and sha256(body) == header.body.digest
+                if not is_body_valid and (body is not None or leaf_index is not None):
+                    add_finding(
+                        f"The body of {header.describe_record(record)} was modified or removed in the store."
+                    )
                 columns.append(sorted(subjects.lower().split(",")) if subjects else [])
                 if changed := self._check_indexed_columns(row, record, header, columns):
-                    add(
+                    add_finding(
                         f"The store's index does not match the signed {header.describe_record(record)} in these"
                         f" fields: {changed}."
                     )
-                if place is not None and since <= header.at < before:
-                    self.places = [min([place, *self.places]), max([place, *self.places])]
-                page.append((record, header, place, own_index is not None))
+                if leaf_index is not None and since <= header.at < before:
+                    self.period_leaf_bounds = [
+                        min([leaf_index, *self.period_leaf_bounds]),
+                        max([leaf_index, *self.period_leaf_bounds]),
+                    ]
+                page.append((record, header, leaf_index, own_index is not None))
             yield from page
 
     def _check_indexed_columns(
@@ -140,35 +145,35 @@ class StoreScan:
     ) -> str:
         log, subjects = (
             KINDS[header.kind].select_log(header.outcome),
-            [named.hex() for named in header.subject],
+            [subject_id.hex() for subject_id in header.subject],
         )
         coalition = header.coalition or record
         signed = [header.kind, header.at, header.member, coalition, log, log == "governance", subjects]
         if signed == columns:
             return ""
-        self._store.is_misfiled = True
+        self._store.has_index_mismatch = True
         for subject in header.subject:
-            self._run("INSERT INTO unfiled VALUES (?, ?) ON CONFLICT DO NOTHING", (subject, row))
+            self._execute("INSERT INTO unfiled VALUES (?, ?) ON CONFLICT DO NOTHING", (subject, row))
         return ", ".join(name for name, a, b in zip(_COLUMNS, signed, columns, strict=True) if a != b)
 
     def add_report_candidate(self, record: bytes, at: int) -> None:
         """Note a record that may have rows. The first time that is noted for it gives its order."""
-        self._run("INSERT INTO matters VALUES (?, ?) ON CONFLICT DO NOTHING", (record, at))
+        self._execute("INSERT INTO matters VALUES (?, ?) ON CONFLICT DO NOTHING", (record, at))
 
     def iter_report_candidates(self) -> Iterator[StoredRecord]:
         """The records that were noted, the oldest first."""
         statement = "SELECT at, id FROM matters WHERE (at, id) > (?, ?) ORDER BY at, id LIMIT ?"
         page = [(-1, b"")]
-        while page := self._run(statement, (*page[-1], _PAGE)).fetchall():
+        while page := self._execute(statement, (*page[-1], _PAGE_SIZE)).fetchall():
             yield from filter(None, (self._store.find(record) for _, record in page))
 
     def iter_leaves(
-        self, first: int, end: int, shown: range, progress: Callable[[str, int, int], object]
+        self, first: int, end: int, header_range: range, progress: Callable[[str, int, int], object]
     ) -> Iterator[tuple[bytes, Any]]:
         """The ids at some places, each with None if its record is gone, or else, within `shown`, with its header."""
-        for begin in range(first, end, _PAGE):
+        for begin in range(first, end, _PAGE_SIZE):
             progress("writing the log", begin, end)
-            for record, header in self._run(
-                _LEAVES, (shown.start, shown.stop, begin, min(begin + _PAGE, end))
+            for record, header in self._execute(
+                _LEAVES, (header_range.start, header_range.stop, begin, min(begin + _PAGE_SIZE, end))
             ).fetchall():
                 yield (record + bytes(DIGEST_BYTES))[:DIGEST_BYTES], header

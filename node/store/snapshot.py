@@ -12,7 +12,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from comity.node.store.rows import decode_record_row
-from comity.node.store.sql_statements import OF_KIND, add_conditions
+from comity.node.store.sql_statements import RECORDS_BY_KIND, add_conditions
 from comity.node.store.translated_errors import StoreErrorTranslator
 from comity.protocol.errors import StoreError
 from comity.protocol.serialization.envelope import SignedRecord
@@ -56,7 +56,10 @@ def read_records_of_kind(store: Path, kind: str, *, coalition: bytes, member: st
     # SQLite takes a negative limit for none.
     values = {**equal, "kind": kind, "limit": -1}
     with open_read_only(store) as connection:
-        return [decode_record_row(row) for row in connection.execute(add_conditions(OF_KIND, equal), values)]
+        return [
+            decode_record_row(row)
+            for row in connection.execute(add_conditions(RECORDS_BY_KIND, equal), values)
+        ]
 
 
 @contextmanager

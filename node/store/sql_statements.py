@@ -12,7 +12,7 @@ from typing import Final
 
 from comity.node.store.state_rows import TableRow
 
-FACT: Final = "SELECT value FROM facts WHERE name = :name"
+METADATA_VALUE: Final = "SELECT value FROM facts WHERE name = :name"
 
 # Records
 
@@ -40,7 +40,7 @@ SELECT max(own_index) FROM records WHERE coalition = :coalition AND log = :log A
 RECORD: Final = "SELECT id, header, signatures, body FROM records WHERE id = :id"
 RECORD_ROW: Final = "SELECT row, own_index, body IS NULL FROM records WHERE id = :id"
 IDS: Final = "SELECT id, kind FROM records WHERE id BETWEEN :first AND :last ORDER BY id LIMIT :limit"
-OF_KIND: Final = """
+RECORDS_BY_KIND: Final = """
 SELECT id, header, signatures, body FROM records
 WHERE kind = :kind{} ORDER BY at DESC, id DESC LIMIT :limit
 """
@@ -50,7 +50,7 @@ SELECT count(*) FROM (
 ) AS counted
 """
 # The plus sign makes SQLite read the index alone.
-PLACES: Final = "SELECT row FROM records WHERE kind = :kind AND at >= :since AND +row > :after"
+ROW_NUMBERS: Final = "SELECT row FROM records WHERE kind = :kind AND at >= :since AND +row > :after"
 DECISIONS_BY_DAY: Final = """
 SELECT at / :day_s AS day, kind, count(*) FROM records
 WHERE kind IN ('permit', 'refusal') AND at >= :begin AND at < :end GROUP BY day, kind
@@ -65,32 +65,37 @@ WHERE coalition = :coalition AND log = :log AND own_index >= :first ORDER BY own
 """
 
 INSERT_SUBJECT: Final = "INSERT INTO subjects VALUES (:subject, :row)"
-FILE_UNDER: Final = "INSERT OR IGNORE INTO subjects SELECT :subject, row FROM records WHERE id = :id"
-ABOUT: Final = """
+INDEX_UNDER_SUBJECT: Final = "INSERT OR IGNORE INTO subjects SELECT :subject, row FROM records WHERE id = :id"
+RECORDS_BY_SUBJECT: Final = """
 SELECT id, header, signatures, body FROM subjects JOIN records USING (row)
 WHERE subject = :subject AND id > :after{} ORDER BY id LIMIT :limit
 """
-_FILED: Final = "SELECT row, id, kind, member, at, header, body FROM"
-_NEXT: Final = "AND row > :after ORDER BY row LIMIT :limit"
-FILED: Final = f"{_FILED} subjects JOIN records USING (row) WHERE subject = :subject {_NEXT}"
-AT_PLACE: Final = f"{_FILED} records WHERE row = :row"
+_SELECT_RECORD_ROWS: Final = "SELECT row, id, kind, member, at, header, body FROM"
+_NEXT_PAGE: Final = "AND row > :after ORDER BY row LIMIT :limit"
+ROWS_BY_SUBJECT: Final = (
+    f"{_SELECT_RECORD_ROWS} subjects JOIN records USING (row) WHERE subject = :subject {_NEXT_PAGE}"
+)
+RECORD_BY_ROW_NUMBER: Final = f"{_SELECT_RECORD_ROWS} records WHERE row = :row"
 
 # Records by asset. With CROSS JOIN, SQLite begins at the first table.
 
-ASKING: Final = """
+INTENT_IDS: Final = """
 SELECT DISTINCT id FROM outputs CROSS JOIN records USING (row, at, member)
 WHERE coalition = :coalition AND at >= :since{} ORDER BY at DESC, id DESC LIMIT :limit
 """
-ASKING_BY_ARRIVAL: Final = ASKING.replace("id DESC", "row DESC")
-RUNS_ASKING: Final = """
+INTENT_IDS_BY_ARRIVAL: Final = INTENT_IDS.replace("id DESC", "row DESC")
+RUNS_BY_PREFIX: Final = """
 SELECT DISTINCT run FROM outputs CROSS JOIN records USING (row)
 WHERE run >= :first AND run < :last AND coalition = :coalition ORDER BY run LIMIT :limit
 """
-_VERSIONS: Final = f"{_FILED} versions CROSS JOIN records USING (row) WHERE coalition = :coalition"
-VERSIONS: Final = f"{_VERSIONS} AND asset = :asset {_NEXT}"
-VERSIONS_WITH_SUBJECTS: Final = f"{_VERSIONS} AND has_subjects {_NEXT}"
-MADE_FROM: Final = (
-    f"{_FILED} inputs JOIN records USING (row) WHERE version = :version AND promoted = 1 {_NEXT}"
+_VERSIONS: Final = (
+    f"{_SELECT_RECORD_ROWS} versions CROSS JOIN records USING (row) WHERE coalition = :coalition"
+)
+VERSIONS: Final = f"{_VERSIONS} AND asset = :asset {_NEXT_PAGE}"
+VERSIONS_WITH_SUBJECTS: Final = f"{_VERSIONS} AND has_subjects {_NEXT_PAGE}"
+DERIVED_VERSIONS: Final = (
+    f"{_SELECT_RECORD_ROWS} inputs JOIN records USING (row) WHERE version = :version AND promoted = 1"
+    f" {_NEXT_PAGE}"
 )
 READERS: Final = "SELECT row FROM inputs WHERE version = :version"
 ADD_INPUT: Final = "INSERT OR IGNORE INTO inputs SELECT :version, 1, row FROM records WHERE id = :id"
@@ -102,13 +107,13 @@ ONCE: Final = "SELECT id, header, signatures, body FROM once JOIN records USING 
 
 INTENT: Final = "SELECT * FROM intents WHERE intent = :intent"
 INTENTS: Final = "SELECT * FROM intents WHERE TRUE{} ORDER BY updated DESC, intent LIMIT :limit"
-STANDINGS: Final = "SELECT status, count(*) FROM intents GROUP BY status"
+INTENT_COUNTS_BY_STATUS: Final = "SELECT status, count(*) FROM intents GROUP BY status"
 
-OF_RUN: Final = "SELECT * FROM runs WHERE run = :run ORDER BY intent LIMIT :limit"
+RUN_ROWS: Final = "SELECT * FROM runs WHERE run = :run ORDER BY intent LIMIT :limit"
 RUNS: Final = "SELECT * FROM runs WHERE intent = x''{} ORDER BY updated DESC, run LIMIT :limit"
-FORGET_RUN: Final = "DELETE FROM runs WHERE run = :run AND intent = x''"
+DELETE_RUN: Final = "DELETE FROM runs WHERE run = :run AND intent = x''"
 
-RAISE_HEAD: Final = """
+ADVANCE_HEAD: Final = """
 INSERT INTO heads VALUES (:asset, :coalition, :partition, :generation, :actuation)
 ON CONFLICT (asset, coalition, partition) DO UPDATE SET generation = :generation, actuation = :actuation
 WHERE generation < :generation
@@ -117,7 +122,7 @@ HEADS: Final = """
 SELECT coalition, asset, partition, generation, actuation FROM heads
 WHERE asset = :asset{} ORDER BY coalition, partition LIMIT :limit
 """
-HEADS_BELOW: Final = """
+DOMAIN_HEADS: Final = """
 SELECT coalition, asset, partition, generation, actuation FROM heads
 WHERE asset > :first AND asset < :last AND coalition = :coalition ORDER BY asset, partition LIMIT :limit
 """
@@ -126,7 +131,7 @@ WITHHELD: Final = """
 SELECT coalesce(updated, 0) AS since, withheld.* FROM withheld LEFT JOIN intents USING (intent)
 WHERE TRUE{} ORDER BY since DESC, intent, asset, partition, obligation, column LIMIT :limit OFFSET :skip
 """
-FORGET_WITHHELD: Final = """
+ERASE_WITHHELD_VALUES: Final = """
 UPDATE withheld SET "values" = :none WHERE length("values") > length(:none) AND NOT EXISTS (
     SELECT * FROM intents WHERE intents.intent = withheld.intent AND updated >= :before
 )
@@ -135,21 +140,21 @@ UPDATE withheld SET "values" = :none WHERE length("values") > length(:none) AND 
 OBSERVATIONS: Final = """
 SELECT * FROM observations WHERE TRUE{} ORDER BY updated DESC, asset, reason LIMIT :limit
 """
-FORGET_OBSERVATIONS: Final = """
+DELETE_OLD_OBSERVATIONS: Final = """
 DELETE FROM observations WHERE updated < :before
 OR updated <= (SELECT updated FROM observations ORDER BY updated DESC LIMIT 1 OFFSET :most)
 """
 
-ASSETS_AT: Final = (
+ASSETS_BY_DATASET: Final = (
     "SELECT DISTINCT asset FROM datasets WHERE namespace = :namespace AND name = :name ORDER BY asset"
 )
 
 CURSOR: Final = "SELECT incarnation, position FROM cursors WHERE peer = :peer AND coalition = :coalition"
 
 
-def add_conditions(query: str, given: Mapping[str, object], *conditions: str) -> str:
+def add_conditions(query: str, filters: Mapping[str, object], *conditions: str) -> str:
     """The query with more conditions. Each column in `given` has to equal its parameter, unless the value is None."""
-    equal = [f"{name} = :{name}" for name, value in given.items() if value is not None]
+    equal = [f"{name} = :{name}" for name, value in filters.items() if value is not None]
     return query.format("".join(f" AND {condition}" for condition in (*equal, *conditions)))
 
 
@@ -164,7 +169,7 @@ def _build_replace_statement(table: str, *columns: str) -> str:
     return f"REPLACE INTO {table} ({names}) VALUES ({', '.join('?' * len(columns))})"  # noqa: S608  # our names
 
 
-def build_keyed_statement(verb: str, form: type[TableRow], columns: int) -> str:
+def build_keyed_statement(verb: str, row_type: type[TableRow], key_length: int) -> str:
     """A statement about the rows whose first columns equal the parameters."""
-    equal = " AND ".join(f"{name} = ?" for name in form.__struct_fields__[:columns])
-    return f"{verb} FROM {form.table} WHERE {equal}"
+    equal = " AND ".join(f"{name} = ?" for name in row_type.__struct_fields__[:key_length])
+    return f"{verb} FROM {row_type.table} WHERE {equal}"

@@ -2,7 +2,7 @@
 
 They hold facts that a node keeps for itself, and that no record has. Each kind has a table of its own.
 A new kind needs a class here, and a table with the same columns in a new schema (`tables`). `Store.save`, `Store.find`
-and `Store.forget` serve all kinds.
+and `Store.delete` serve all kinds.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import ClassVar, Final, Self
 
 import msgspec
 
-_KINDS: Final[dict[str, type]] = {"int": int, "str": str, "bytes": bytes}
+_COLUMN_TYPES: Final[dict[str, type]] = {"int": int, "str": str, "bytes": bytes}
 
 
 class TableRow(msgspec.Struct, frozen=True, gc=False):
@@ -22,7 +22,7 @@ class TableRow(msgspec.Struct, frozen=True, gc=False):
     @classmethod
     def from_columns(cls, values: tuple[object, ...]) -> Self:
         """A row from its columns. SQLite takes any type in any column: a value of a wrong type is read as empty."""
-        kinds = (_KINDS.get(cls.__annotations__[name]) for name in cls.__struct_fields__)
+        kinds = (_COLUMN_TYPES.get(cls.__annotations__[name]) for name in cls.__struct_fields__)
         pairs = zip(values, kinds, strict=True)
         return cls(*(value if kind is None or isinstance(value, kind) else kind() for value, kind in pairs))
 
@@ -57,7 +57,7 @@ class RecoveryProgressRow(TableRow, frozen=True):
 
 
 class BallotRecoveryRow(TableRow, frozen=True):
-    """The `Store.copied` after which this node has learned again what it had said in ballots (`core/next_epoch.py`)."""
+    """The `Store.copied_at` after which this node has learned again what it had said in ballots (`core/next_epoch.py`)."""
 
     table = "ballots_recalled"
     coalition: bytes

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-SCHEMA: Final = 8
+SCHEMA_VERSION: Final = 8
 """Version of the tables. A store with a higher version was written by a newer program, and is not opened."""
-HEADS_BY_REALM: Final = 3
+SCHEMA_WITH_ENVIRONMENT_HEADS: Final = 3
 """The first version whose heads are kept by realm (`upgrade`)."""
-BY_ASSET: Final = 5
-"""The first version with the tables of `by_asset` and of `notes`."""
-WITH_LOG: Final = 6
+SCHEMA_WITH_ASSET_INDEX: Final = 5
+"""The first version with the tables of `asset_index` and of `notes`."""
+SCHEMA_WITH_MERKLE_LOG: Final = 6
 """The first version with a Merkle log."""
 
 # A table may have been made by any earlier version, so its columns keep their order.
@@ -119,7 +119,7 @@ CREATE TABLE observations (
     updated BIGINT NOT NULL,
     PRIMARY KEY (asset, reason)
 ) WITHOUT ROWID""",
-    # `by_asset` and `notes` say what the rows of these tables mean.
+    # `asset_index` and `notes` say what the rows of these tables mean.
     5: """
 CREATE TABLE outputs (
     asset VARCHAR NOT NULL,

@@ -15,7 +15,13 @@ from comity.node.store import sql_statements, state_rows
 from comity.node.store.asset_index import InputRow, derive_index_rows
 from comity.node.store.head_names import list_head_names
 from comity.node.store.rows import INCARNATION_BYTES, Head, RecordRow, decode_record_row, get_column_values
-from comity.node.store.tables import BY_ASSET, HEADS_BY_REALM, SCHEMA, WITH_LOG, iter_schema_statements
+from comity.node.store.tables import (
+    SCHEMA_VERSION,
+    SCHEMA_WITH_ASSET_INDEX,
+    SCHEMA_WITH_ENVIRONMENT_HEADS,
+    SCHEMA_WITH_MERKLE_LOG,
+    iter_schema_statements,
+)
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.errors import StoreError
 from comity.protocol.serialization.body_decoding import try_decode_record
@@ -23,19 +29,19 @@ from comity.protocol.serialization.encoding import pack
 from comity.protocol.serialization.identifiers import PRODUCTION, sha256
 from comity.protocol.serialization.kinds import list_kinds_with_trait
 
-TELL_EVERY_S: Final = 5.0
+PROGRESS_INTERVAL_S: Final = 5.0
 CACHE_KIB: Final = 65_536
 """Memory for changed pages during an upgrade. Further pages wait in the WAL."""
-_FAILURES_KEPT: Final = 10_000
+_FAILURE_RING_SIZE: Final = 10_000
 """Schema 4 kept a failed step under its number modulo this."""
 
-_FORGET: Final = 'DELETE FROM heads WHERE asset = ? AND coalition = ? AND "partition" = ?'
+_DELETE_HEAD: Final = 'DELETE FROM heads WHERE asset = ? AND coalition = ? AND "partition" = ?'
 # The plus keeps SQLite from the index by kind, so the file is read from its beginning to its end.
-_TO_FILE: Final = """
+_RECORDS_TO_INDEX: Final = """
 SELECT coalition, row, id, kind, member, at, header, body FROM records
 WHERE +kind IN ('intent', 'actuation') ORDER BY row
 """
-_HASHED: Final = "FROM subjects WHERE substr(subject, 1, length(subject) - 32) = ?"
+_FROM_HASHED_SUBJECTS: Final = "FROM subjects WHERE substr(subject, 1, length(subject) - 32) = ?"
 """Up to schema 4, records were also filed under the words `used` and `asset`, each followed by a digest."""
 _FIRST_LEAVES: Final = """
 INSERT INTO leaves SELECT row_number() OVER (ORDER BY row) - 1, id FROM records
@@ -47,37 +53,39 @@ OR key IN (SELECT key FROM records WHERE kind IN ('ask', 'vote') AND own_index I
 
 def require_schema(path: Path, schema: str) -> None:
     """Raise a `StoreError` unless this program reads the schema of a store."""
-    if schema not in map(str, range(1, SCHEMA + 1)):
+    if schema not in map(str, range(1, SCHEMA_VERSION + 1)):
         raise StoreError(
             f"The store {path} uses schema version {schema}, but this version of Comity supports only 1 to"
-            f" {SCHEMA}. Use the version of Comity that wrote the store, or a newer one."
+            f" {SCHEMA_VERSION}. Use the version of Comity that wrote the store, or a newer one."
         )
 
 
-def upgrade_schema(connection: sqlite3.Connection, schema: int, tell: Callable[[int], object]) -> None:
+def upgrade_schema(
+    connection: sqlite3.Connection, schema: int, report_progress: Callable[[int], object]
+) -> None:
     """Add the tables that an older schema lacks, and fill them.
 
     The caller has begun a transaction. If the process ends before the commit, the store stays as it was.
 
     Args:
-        tell: receives the progress in percent: at the beginning, every `TELL_EVERY_S` seconds, and at the end.
+        tell: receives the progress in percent: at the beginning, every `PROGRESS_INTERVAL_S` seconds, and at the end.
     """
-    tell(0)
+    report_progress(0)
     (usual_cache,) = connection.execute("PRAGMA cache_size").fetchone()
     connection.execute(f"PRAGMA cache_size=-{CACHE_KIB}")
     for definition in iter_schema_statements(schema):
         connection.execute(definition)
-    if schema < HEADS_BY_REALM:
+    if schema < SCHEMA_WITH_ENVIRONMENT_HEADS:
         _split_heads_by_environment(connection)
-    if schema < BY_ASSET:
-        _build_asset_index(connection, tell)
+    if schema < SCHEMA_WITH_ASSET_INDEX:
+        _build_asset_index(connection, report_progress)
         _move_state_out_of_cursors(connection)
-    if schema < WITH_LOG:
+    if schema < SCHEMA_WITH_MERKLE_LOG:
         connection.execute(
             _FIRST_LEAVES, {"kinds": msgspec.json.encode(list_kinds_with_trait("logged")).decode()}
         )
     connection.execute(f"PRAGMA cache_size={usual_cache}")
-    tell(100)
+    report_progress(100)
 
 
 # To schema 3
@@ -95,14 +103,14 @@ def _split_heads_by_environment(connection: sqlite3.Connection) -> None:
         if not versions or versions[0][2] == PRODUCTION:
             continue
         if name == asset:
-            connection.execute(_FORGET, (name, coalition, partition))
+            connection.execute(_DELETE_HEAD, (name, coalition, partition))
         else:
             # The version was made in one of the less harmful ways, and has replaced no other version.
             del versions[1:]
         for generation, version, realm in versions:
-            for filed in list_head_names(asset, realm):
-                head = Head(coalition, filed, partition, generation, version)
-                connection.execute(sql_statements.RAISE_HEAD, get_column_values(head))
+            for head_name in list_head_names(asset, realm):
+                head = Head(coalition, head_name, partition, generation, version)
+                connection.execute(sql_statements.ADVANCE_HEAD, get_column_values(head))
 
 
 def _walk_back_to_production(
@@ -125,23 +133,25 @@ def _walk_back_to_production(
 # To schema 5
 
 
-def _build_asset_index(connection: sqlite3.Connection, tell: Callable[[int], object]) -> None:
-    """Fill the tables of `by_asset`, and remove the rows of `subjects` that stood in for them."""
+def _build_asset_index(connection: sqlite3.Connection, report_progress: Callable[[int], object]) -> None:
+    """Fill the tables of `asset_index`, and remove the rows of `subjects` that stood in for them."""
     (last,) = connection.execute("SELECT max(row) FROM records").fetchone()
     reported_at = time.monotonic()
-    for coalition, *columns in connection.execute(_TO_FILE):
+    for coalition, *columns in connection.execute(_RECORDS_TO_INDEX):
         record = RecordRow(*columns)
         for row in derive_index_rows(record):
             sql_statements.upsert_row(connection, row.table, asdict(row))
             if isinstance(row, InputRow) and row.promoted:
                 used = b"used" + sha256(pack([coalition, row.version]))
                 connection.execute("DELETE FROM subjects WHERE subject = ? AND row = ?", (used, row.row))
-        if time.monotonic() - reported_at >= TELL_EVERY_S:
+        if time.monotonic() - reported_at >= PROGRESS_INTERVAL_S:
             reported_at = time.monotonic()
-            tell(99 * record.place // last)
+            report_progress(99 * record.row_number // last)
     # The remaining inputs are versions of other coalitions, which no body names. Their digest stays their key.
-    connection.execute(f"INSERT INTO inputs SELECT substr(subject, 5), 1, row {_HASHED}", (b"used",))
-    connection.executemany(f"DELETE {_HASHED}", [(b"used",), (b"asset",)])
+    connection.execute(
+        f"INSERT INTO inputs SELECT substr(subject, 5), 1, row {_FROM_HASHED_SUBJECTS}", (b"used",)
+    )
+    connection.executemany(f"DELETE {_FROM_HASHED_SUBJECTS}", [(b"used",), (b"asset",)])
 
 
 class _LegacyFailure(msgspec.Struct):
@@ -185,8 +195,8 @@ def _convert_legacy_cursor_row(
                 for credential, state in states.items()
             ]
         case ["openlineage", "place", realm, asset, partition]:
-            place = msgspec.json.decode(value, type=dict[str, str])
-            return [state_rows.DatasetRow(realm, asset, partition, place["namespace"], place["name"])]
+            dataset = msgspec.json.decode(value, type=dict[str, str])
+            return [state_rows.DatasetRow(realm, asset, partition, dataset["namespace"], dataset["name"])]
         case ["openlineage", "sent"]:
             sent = msgspec.json.decode(value, type=dict[str, int])
             return [
@@ -199,7 +209,7 @@ def _convert_legacy_cursor_row(
                 msgspec.json.decode(value, type=_LegacyFailure),
                 _read_failure_count(connection, coalition) - 1,
             )
-            number = newest - (newest - int(remainder)) % _FAILURES_KEPT
+            number = newest - (newest - int(remainder)) % _FAILURE_RING_SIZE
             return [
                 state_rows.StepFailureRow(
                     coalition, number, step.after, step.at, pack(step.starts), pack(step.codes)

@@ -1,4 +1,4 @@
 """Log lines, metrics, and signs of life for systemd.
 
-Begin with `watched_core`: it counts and logs around the machines.
+Begin with `instrumented_core`: it counts and logs around the machines.
 """

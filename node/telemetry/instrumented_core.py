@@ -36,7 +36,7 @@ from comity.protocol.serialization.verified import is_decision
 
 log = structlog.get_logger("comity.node")
 
-_MODES: Final = tuple(
+_OUTCOME_MARKERS: Final = tuple(
     (b"\xa4mode" + encode(str(mode)), str(mode)) for mode in sorted(OutcomeKind, key=lambda mode: mode.rank)
 )
 MALFORMED: Final = "malformed"
@@ -59,30 +59,30 @@ class InstrumentedCore(CoalitionCore):
         catches_up: bool = False,
     ) -> None:
         self.metrics = metrics
-        self._refiling = False
+        self._is_resubmitting = False
         super().__init__(identity, store, clock, engines, epochs, callbacks=callbacks, catches_up=catches_up)
 
-    def submit_intent(self, intent: SignedRecord, offered: tuple[SignedRecord, ...], **how: Any) -> None:
+    def submit_intent(self, intent: SignedRecord, offered: tuple[SignedRecord, ...], **options: Any) -> None:
         # If an intent is filed again, the requester repeats how it stands. That is not counted again.
-        self._refiling = self.requester.get_tracked_intent(intent.id) is not None
+        self._is_resubmitting = self.requester.get_tracked_intent(intent.id) is not None
         try:
-            super().submit_intent(intent, offered, **how)
+            super().submit_intent(intent, offered, **options)
         finally:
-            self._refiling = False
+            self._is_resubmitting = False
 
     def _apply_requester_effects(self, effects: tuple[Effect, ...]) -> None:
         super()._apply_requester_effects(effects)
         for effect in effects:
             match effect:
-                case SendVoteRequest(ask, _, members):
-                    self.metrics.asks.inc()
-                    log.debug("asked", ask=ask.id.hex(), members=len(members))
+                case SendVoteRequest(vote_request, _, members):
+                    self.metrics.vote_requests_sent.inc()
+                    log.debug("asked", ask=vote_request.id.hex(), members=len(members))
                 case StoreOwnRecords(records):
                     self._log_decisions(records)
-                case StatusChanged(intent, standing) if not self._refiling:
-                    self.metrics.settled.add(standing)
-                    if standing not in ("permitted", "refused"):
-                        self._log_waiting_intent(intent, standing)
+                case StatusChanged(intent, status) if not self._is_resubmitting:
+                    self.metrics.settled.add(status)
+                    if status not in ("permitted", "refused"):
+                        self._log_waiting_intent(intent, status)
                 case _:
                     pass
 
@@ -90,47 +90,49 @@ class InstrumentedCore(CoalitionCore):
         for record in records:
             if record.header.kind not in ("permit", "refusal"):
                 continue
-            held = self.holdings.peek(record.id)
-            if not is_decision(held) or record.header.key != self.identity.author.signer.key_id:
+            decision = self.record_set.peek(record.id)
+            if not is_decision(decision) or record.header.key != self.identity.signing_identity.signer.key_id:
                 continue
-            tracked = self.requester.get_tracked_intent(held.body.intent)
-            outcome = _get_decision_outcome(held.body)
+            tracked = self.requester.get_tracked_intent(decision.body.intent)
+            outcome = _get_decision_outcome(decision.body)
             self.metrics.decisions.add(outcome)
-            took = max(0.0, self.clock.get_precise_time() - tracked.asked_at) if tracked is not None else 0.0
-            self.metrics.decision_seconds.observe(took)
+            duration_s = (
+                max(0.0, self.clock.get_precise_time() - tracked.requested_at) if tracked is not None else 0.0
+            )
+            self.metrics.decision_seconds.observe(duration_s)
             log.info(
                 "decided",
-                intent=held.body.intent.hex(),
+                intent=decision.body.intent.hex(),
                 decision=record.id.hex(),
                 outcome=outcome,
-                votes=len(held.body.votes),
-                ms=round(took * 1_000),
+                votes=len(decision.body.votes),
+                ms=round(duration_s * 1_000),
             )
 
-    def _log_waiting_intent(self, intent: bytes, standing: str) -> None:
+    def _log_waiting_intent(self, intent: bytes, status: str) -> None:
         tracked = self.requester.get_tracked_intent(intent)
         if tracked is None:
             return
         log.info(
             "intent_waits",
             intent=intent.hex(),
-            standing=standing,
+            standing=status,
             needs=sorted({need.code for need in tracked.needs}),
             causes=sorted({cause.code for cause in tracked.causes}),
-            asks=tracked.asks,
+            asks=tracked.request_count,
         )
 
     def evaluate_vote_request(self, event: VoteRequestArrived) -> SignedRecord | DeclineFrame | ProblemFrame:
-        answer = super().evaluate_vote_request(event)
-        match answer:
+        response = super().evaluate_vote_request(event)
+        match response:
             case SignedRecord():
-                mode = sniff_vote_outcome(answer)
+                mode = sniff_vote_outcome(response)
                 self.metrics.votes.add(mode)
-                log.debug("voted", ask=event.ask.id.hex(), vote=answer.id.hex(), mode=mode)
+                log.debug("voted", ask=event.ask.id.hex(), vote=response.id.hex(), mode=mode)
             case DeclineFrame(code=code) | ProblemFrame(code=code):
                 self.metrics.declined.add(code)
                 log.info("ask_declined", peer=event.source, ask=event.ask.id.hex(), code=code)
-        return answer
+        return response
 
     def _admit_to_record_set(self, offered: list[SignedRecord], source: str) -> AdmissionResult:
         admission = super()._admit_to_record_set(offered, source)
@@ -164,7 +166,7 @@ class InstrumentedCore(CoalitionCore):
 
     def _handle_epoch_start(self) -> None:
         super()._handle_epoch_start()
-        epoch = self.holdings.epoch
+        epoch = self.record_set.epoch
         log.info("epoch_began", epoch=epoch.number, record=epoch.id.hex(), members=len(epoch.members))
         if self.identity.member not in epoch.members:
             log.warning("member_left", member=self.identity.member, epoch=epoch.number, name=self.name)
@@ -186,7 +188,7 @@ def sniff_vote_outcome(vote: SignedRecord) -> str:
     No text in a vote has these bytes: the byte before the word of a mode cannot begin a character.
     """
     body = vote.body_bytes or b""
-    return next((word for mark, word in _MODES if mark in body), str(OutcomeKind.EXECUTE))
+    return next((outcome for marker, outcome in _OUTCOME_MARKERS if marker in body), str(OutcomeKind.EXECUTE))
 
 
 def _get_rejection_reason(error: VerificationError | DecodeError) -> str:

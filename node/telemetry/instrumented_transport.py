@@ -21,9 +21,9 @@ from comity.gossip.transport import (
 from comity.node.telemetry.metrics import Metrics
 
 UNKNOWN: Final = "unknown"
-FILES: Final = "files"
+FILES_KIND: Final = "files"
 """The kind of all requests on the stream for files."""
-_BEGINNINGS: Final = (
+_KINDS_BY_PREFIX: Final = (
     (b"\xa3ask", "ask"),
     # A list of shares continues after a slot, which is a map of up to three fields. A feed continues after a number.
     *((b"\xa5after" + slot, "ask_shares") for slot in (b"\x81", b"\x82", b"\x83")),
@@ -57,7 +57,7 @@ class RunnableTransport(Transport, InviteeServer, Protocol):
 
 def detect_request_kind(request: bytes) -> str:
     """Return the kind of a request by its first bytes. Only the machines decode it."""
-    return next((kind for start, kind in _BEGINNINGS if request.startswith(start, 1)), UNKNOWN)
+    return next((kind for start, kind in _KINDS_BY_PREFIX if request.startswith(start, 1)), UNKNOWN)
 
 
 def instrument_handler(handler: RequestHandler, metrics: Metrics, kind: str = "") -> RequestHandler:
@@ -67,12 +67,12 @@ def instrument_handler(handler: RequestHandler, metrics: Metrics, kind: str = ""
         result = "failed"
         metrics.bytes.add("received", by=len(payload))
         try:
-            answer = await handler(peer, payload)
-            result = "unreadable" if answer.startswith(_UNREADABLE, 1) else "answered"
-            metrics.bytes.add("sent", by=len(answer))
+            response = await handler(peer, payload)
+            result = "unreadable" if response.startswith(_UNREADABLE, 1) else "answered"
+            metrics.bytes.add("sent", by=len(response))
         finally:
             metrics.received.add(kind or detect_request_kind(payload), result)
-        return answer
+        return response
 
     return handle
 
@@ -83,7 +83,7 @@ class InstrumentedTransport:
     def __init__(self, transport: RunnableTransport, metrics: Metrics) -> None:
         self._transport = transport
         self._metrics = metrics
-        self.known = 0
+        self.known_peer_count = 0
         """How many peers are known, connected or not."""
 
     @property
@@ -106,40 +106,40 @@ class InstrumentedTransport:
         )
 
     async def request_files(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
-        answering = self._transport.request_files(peer, payload, timeout_s=timeout_s)
-        return await self._await_and_count_response(payload, answering, FILES)
+        pending_response = self._transport.request_files(peer, payload, timeout_s=timeout_s)
+        return await self._await_and_count_response(payload, pending_response, FILES_KIND)
 
     def set_file_handler(self, handler: RequestHandler) -> None:
-        self._transport.set_file_handler(instrument_handler(handler, self._metrics, FILES))
+        self._transport.set_file_handler(instrument_handler(handler, self._metrics, FILES_KIND))
 
     def get_peers_without_file_relay(self) -> Mapping[PeerName, PeerName]:
         return self._transport.get_peers_without_file_relay()
 
     async def _await_and_count_response(
-        self, payload: bytes, answering: Awaitable[bytes], kind: str = ""
+        self, payload: bytes, pending_response: Awaitable[bytes], kind: str = ""
     ) -> bytes:
         result = "cancelled"
         try:
-            answer = await answering
+            response = await pending_response
             result = "answered"
-            self._metrics.bytes.add("received", by=len(answer))
+            self._metrics.bytes.add("received", by=len(response))
         except RequestError as exc:
             result = exc.reason.value
             raise
         finally:
             self._metrics.bytes.add("sent", by=len(payload))
             self._metrics.sent.add(kind or detect_request_kind(payload), result)
-        return answer
+        return response
 
     async def serve_invitee(
         self,
-        guest_key: bytes,
+        invitee_key: bytes,
         handler: InviteeHandler,
         via: PeerName | None = None,
         *,
         task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        await self._transport.serve_invitee(guest_key, handler, via, task_status=task_status)
+        await self._transport.serve_invitee(invitee_key, handler, via, task_status=task_status)
 
     def get_connected_peers(self) -> frozenset[PeerName]:
         return self._transport.get_connected_peers()
@@ -158,7 +158,7 @@ class InstrumentedTransport:
 
     def set_peers(self, peers: Sequence[Peer]) -> None:
         self._transport.set_peers(peers)
-        self.known = len(peers)
+        self.known_peer_count = len(peers)
 
     def subscribe(self) -> trio.MemoryReceiveChannel[PeerEvent]:
         return self._transport.subscribe()

@@ -3,7 +3,7 @@
 Each event has one line.
 The log never has bodies of records, tokens or keys. Texts of others are cut, and their invisible characters are
 escaped. The length of a line is limited, and so is the number of lines that others can cause.
-`log_catalogue` lists the events with their fields.
+`log_catalog` lists the events with their fields.
 
 A peer that sends garbage, or that connects and disconnects, gets a line each time, as long as the lines are few.
 Further lines are dropped and counted. The next line that is written says how many like it were dropped.
@@ -27,33 +27,33 @@ from comity.node.node_dir.config import LogFormat, LogLevel
 
 TEXT_MAX: Final = 500
 """Characters of one value. An error may quote what somebody sent."""
-TRACE_MAX: Final = 8_000
+TRACEBACK_MAX: Final = 8_000
 """Characters of the traces of a defect. Their end is kept, because it says what the defect was."""
 LINE_BYTES_MAX: Final = 16_384
 """Bytes of one event as it is written. An escape has up to twelve bytes for one character, and a value may be a list
 of many values. The trace of a defect fits in, and programs that collect logs take such a line whole."""
 FIELD_BYTES_LARGE: Final = 1_024
 """If a line is too long, fields with more bytes than this are left out first. No id or name has as many."""
-TRACE_LEAST: Final = 500
+TRACEBACK_MIN: Final = 500
 """Characters of a trace that say what the defect was. Other fields are left out before the trace gets shorter than
 this."""
-LEFT_OUT_MAX: Final = 16
+OMITTED_NAMES_MAX: Final = 16
 """Names of missing fields that a line lists, each with at most forty characters, so that they fit in."""
 _LEVELS: Final = logging.getLevelNamesMapping()
-_NOISY: Final = ("hypercorn", "libp2p", "multiaddr", "zeroconf")
+_NOISY_LIBRARIES: Final = ("hypercorn", "libp2p", "multiaddr", "zeroconf")
 """Libraries that log every connection. Only their warnings are kept."""
-_FIRST: Final = ("at", "level", "event")
+_LEADING_FIELDS: Final = ("at", "level", "event")
 
 EventDict = MutableMapping[str, Any]
-PEER_LINES: Final = 10
+PEER_BURST_LINES: Final = 10
 """Lines in a row of one event about one peer: enough to see what the peer does."""
 PEER_LINE_EVERY_S: Final = 60.0
 """Seconds for each further line: 1,440 lines a day, or about half a megabyte for each event and peer that never
 stops."""
-EVENT_LINES: Final = 2_000
+EVENT_BURST_LINES: Final = 2_000
 """Lines in a row of one event that is about no peer: a busy minute of decisions and of local calls."""
 EVENT_LINE_EVERY_S: Final = 0.05
-SEEN_MAX: Final = 4_096
+BUCKETS_MAX: Final = 4_096
 """Pairs of event and peer that are counted separately: enough for the events of more than 256 peers. If there are
 more, the pair that was last seen longest ago is forgotten."""
 PEER_FIELDS: Final = ("peer", "member", "accused")
@@ -73,26 +73,28 @@ class RateLimitFilter(logging.Filter):
         super().__init__()
         self.dropped = 0
         self._monotonic = monotonic
-        self._seen: OrderedDict[tuple[str, str], _TokenBucket] = OrderedDict()
+        self._buckets: OrderedDict[tuple[str, str], _TokenBucket] = OrderedDict()
 
     def filter(self, record: logging.LogRecord) -> bool:
         key = _compute_rate_limit_key(record)
-        most, every_s = (PEER_LINES, PEER_LINE_EVERY_S) if key[1] else (EVENT_LINES, EVENT_LINE_EVERY_S)
+        burst_lines, every_s = (
+            (PEER_BURST_LINES, PEER_LINE_EVERY_S) if key[1] else (EVENT_BURST_LINES, EVENT_LINE_EVERY_S)
+        )
         now = self._monotonic()
-        held = self._seen.pop(key, None) or _TokenBucket(most, now)
-        self._seen[key] = held
-        if len(self._seen) > SEEN_MAX:
-            self._seen.popitem(last=False)
-        held.lines = min(float(most), held.lines + (now - held.at) / every_s)
-        held.at = now
-        if held.lines < 1.0:
-            held.dropped += 1
+        bucket = self._buckets.pop(key, None) or _TokenBucket(burst_lines, now)
+        self._buckets[key] = bucket
+        if len(self._buckets) > BUCKETS_MAX:
+            self._buckets.popitem(last=False)
+        bucket.lines = min(float(burst_lines), bucket.lines + (now - bucket.at) / every_s)
+        bucket.at = now
+        if bucket.lines < 1.0:
+            bucket.dropped += 1
             self.dropped += 1
             return False
-        held.lines -= 1.0
-        if held.dropped:
-            _attach_dropped_count(record, held.dropped)
-            held.dropped = 0
+        bucket.lines -= 1.0
+        if bucket.dropped:
+            _attach_dropped_count(record, bucket.dropped)
+            bucket.dropped = 0
         return True
 
 
@@ -104,10 +106,10 @@ def _compute_rate_limit_key(record: logging.LogRecord) -> tuple[str, str]:
     message: Any = record.msg
     if isinstance(message, Mapping):
         fields = cast("Mapping[str, Any]", message)
-        event, about = fields.get("event"), next((fields[f] for f in PEER_FIELDS if fields.get(f)), "")
+        event, peer = fields.get("event"), next((fields[f] for f in PEER_FIELDS if fields.get(f)), "")
     else:
-        event, about = message, next((v for f in PEER_FIELDS if (v := getattr(record, f, ""))), "")
-    return f"{record.name} {event}"[:200], str(about)[:200]
+        event, peer = message, next((v for f in PEER_FIELDS if (v := getattr(record, f, ""))), "")
+    return f"{record.name} {event}"[:200], str(peer)[:200]
 
 
 def _attach_dropped_count(record: logging.LogRecord, count: int) -> None:
@@ -120,8 +122,8 @@ def _attach_dropped_count(record: logging.LogRecord, count: int) -> None:
 
 def count_dropped_lines() -> int:
     """Return how many lines this process has dropped. A process has one log, whatever runs in it."""
-    filters = (bound for handler in logging.getLogger().handlers for bound in handler.filters)
-    return sum(bound.dropped for bound in filters if isinstance(bound, RateLimitFilter))
+    filters = (log_filter for handler in logging.getLogger().handlers for log_filter in handler.filters)
+    return sum(log_filter.dropped for log_filter in filters if isinstance(log_filter, RateLimitFilter))
 
 
 class LogFileHandler(WatchedFileHandler):
@@ -141,7 +143,7 @@ class LogFileHandler(WatchedFileHandler):
             self.handleError(record)
 
 
-def configure_log(level: LogLevel, to: TextIO | LogFileHandler, shape: LogFormat = "auto") -> None:
+def configure_log(level: LogLevel, to: TextIO | LogFileHandler, log_format: LogFormat = "auto") -> None:
     """Send the log of the node and of its libraries to a stream or a file.
 
     Args:
@@ -166,7 +168,9 @@ def configure_log(level: LogLevel, to: TextIO | LogFileHandler, shape: LogFormat
         cache_logger_on_first_use=False,
     )
     handler = to if isinstance(to, LogFileHandler) else logging.StreamHandler(to)
-    words = shape == "words" or (shape == "auto" and not isinstance(to, LogFileHandler) and to.isatty())
+    use_text = log_format == "words" or (
+        log_format == "auto" and not isinstance(to, LogFileHandler) and to.isatty()
+    )
     handler.addFilter(RateLimitFilter())
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
@@ -174,21 +178,21 @@ def configure_log(level: LogLevel, to: TextIO | LogFileHandler, shape: LogFormat
             processors=[
                 structlog.stdlib.ProcessorFormatter.remove_processors_meta,
                 truncate_fields,
-                render_text_line if words else render_json_line,
+                render_text_line if use_text else render_json_line,
             ],
         )
     )
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(threshold)
-    for name in _NOISY:
+    for name in _NOISY_LIBRARIES:
         logging.getLogger(name).setLevel(max(threshold, logging.WARNING))
 
 
 def truncate_fields(_: Any, __: str, fields: EventDict) -> EventDict:
     """Cut values that are too long for a line. Numbers and booleans stay as they are."""
     for name, value in fields.items():
-        fields[name] = str(value)[-TRACE_MAX:] if name == "exception" else _truncate_value(value)
+        fields[name] = str(value)[-TRACEBACK_MAX:] if name == "exception" else _truncate_value(value)
     return fields
 
 
@@ -218,45 +222,50 @@ def render_text_line(_: Any, __: str, fields: EventDict) -> str:
 
 
 def _format_as_json(fields: Mapping[str, Any]) -> str:
-    names = [name for name in _FIRST if name in fields]
-    names += sorted(fields.keys() - set(_FIRST))
+    names = [name for name in _LEADING_FIELDS if name in fields]
+    names += sorted(fields.keys() - set(_LEADING_FIELDS))
     return format_safe_json({name: fields[name] for name in names})
 
 
 def _format_as_text(fields: Mapping[str, Any]) -> str:
     trace = str(fields.get("exception", ""))
-    shown = sorted(fields.keys() - {*_FIRST, "exception", "logger"})
+    field_names = sorted(fields.keys() - {*_LEADING_FIELDS, "exception", "logger"})
     head = (
         f"{str(fields.get('at', ''))[:19]}"
         f" {fields.get('level', ''):<8}{escape_invisible(str(fields.get('event', '')))}"
     )
-    line = " ".join([head, *(f"{escape_invisible(name)}={_format_value(fields[name])}" for name in shown)])
+    line = " ".join(
+        [head, *(f"{escape_invisible(name)}={_format_value(fields[name])}" for name in field_names)]
+    )
     return "\n".join([line, *(f"    {escape_invisible(trace_line)}" for trace_line in trace.splitlines())])
 
 
-def _render_within_size_limit(fields: EventDict, write: Callable[[Mapping[str, Any]], str]) -> str:
+def _render_within_size_limit(fields: EventDict, render: Callable[[Mapping[str, Any]], str]) -> str:
     """Write an event as a line of at most `LINE_BYTES_MAX`. `left_out` names the fields that are missing or cut.
 
     Large fields are left out first, then the beginning of a trace, then the other fields, the longest first. Time,
     level and event stay, because they are already cut to a length that fits.
     """
-    line = write(fields)
+    line = render(fields)
     if _count_bytes(line) <= LINE_BYTES_MAX:
         return line
-    kept, left_out = dict(fields), list[str]()
-    sizes = {name: _count_bytes(write({name: kept[name]})) for name in kept.keys() - set(_FIRST)}
+    remaining, omitted = dict(fields), list[str]()
+    sizes = {
+        name: _count_bytes(render({name: remaining[name]}))
+        for name in remaining.keys() - set(_LEADING_FIELDS)
+    }
     longest = sorted(sizes, key=lambda name: (-sizes[name], name))
 
     def render_remaining_fields() -> str:
-        names = [str(name)[:40] for name in left_out[:LEFT_OUT_MAX]]
-        more = len(left_out) - len(names)
-        return write({**kept, "left_out": [*names, f"and {more} more"] if more else names})
+        names = [str(name)[:40] for name in omitted[:OMITTED_NAMES_MAX]]
+        more = len(omitted) - len(names)
+        return render({**remaining, "left_out": [*names, f"and {more} more"] if more else names})
 
     def drop_fields_until_line_fits(names: list[str]) -> bool:
         excess = _count_bytes(render_remaining_fields()) - LINE_BYTES_MAX
         for name in names:
-            del kept[name]
-            left_out.append(name)
+            del remaining[name]
+            omitted.append(name)
             # A field adds at most its own size to the line. The line is written again only when it may fit.
             excess -= sizes[name]
             if excess <= 0 and (excess := _count_bytes(render_remaining_fields()) - LINE_BYTES_MAX) <= 0:
@@ -266,15 +275,15 @@ def _render_within_size_limit(fields: EventDict, write: Callable[[Mapping[str, A
     large = [name for name in longest if sizes[name] > FIELD_BYTES_LARGE and name != "exception"]
     if drop_fields_until_line_fits(large):
         return render_remaining_fields()
-    if trace := str(kept.get("exception", "")):
-        left_out.append("exception")
-        while len(trace) > TRACE_LEAST:
+    if trace := str(remaining.get("exception", "")):
+        omitted.append("exception")
+        while len(trace) > TRACEBACK_MIN:
             trace = trace[-(len(trace) // 2) :]
-            kept["exception"] = trace
+            remaining["exception"] = trace
             if _count_bytes(render_remaining_fields()) <= LINE_BYTES_MAX:
                 return render_remaining_fields()
-        left_out.remove("exception")
-    drop_fields_until_line_fits([name for name in longest if name in kept])
+        omitted.remove("exception")
+    drop_fields_until_line_fits([name for name in longest if name in remaining])
     return render_remaining_fields()
 
 

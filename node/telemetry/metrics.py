@@ -2,7 +2,7 @@
 
 Series are counted and timed when something happens, or read from the node when somebody asks (`metrics_at_scrape`).
 Labels are words of the protocol or names of members and coalitions, so their number is limited. A record's id, a path
-or a text is never a label. `metrics_catalogue` has the meaning and the labels of each series.
+or a text is never a label. `metrics_catalog` has the meaning and the labels of each series.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ LABEL_VALUES_MAX: Final = 64
 """Values of one label. Every one is a word of this version. Further values are counted as `other`."""
 OTHER: Final = "other"
 
-_DECISION_S: Final = (0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0)
-_CALL_S: Final = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.5, 2.0)
-_COMMIT_S: Final = (0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.05, 0.2, 1.0)
+_DECISION_BUCKETS_S: Final = (0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0)
+_CALL_BUCKETS_S: Final = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.5, 2.0)
+_COMMIT_BUCKETS_S: Final = (0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.05, 0.2, 1.0)
 
 
 class LabeledCounter:
@@ -53,8 +53,8 @@ class LabeledGauge:
 
     def set(self, values: Mapping[str, float]) -> None:
         self._gauge.clear()
-        for word in sorted(values)[:LABEL_VALUES_MAX]:
-            self._gauge.labels(word).set(values[word])
+        for label_value in sorted(values)[:LABEL_VALUES_MAX]:
+            self._gauge.labels(label_value).set(values[label_value])
 
 
 class Metrics:
@@ -65,9 +65,9 @@ class Metrics:
         ProcessCollector(registry=registry)
 
         self.decisions = self._register_labeled_counter("comity_decisions_total")
-        self.decision_seconds = self._register_histogram("comity_decision_seconds", _DECISION_S)
+        self.decision_seconds = self._register_histogram("comity_decision_seconds", _DECISION_BUCKETS_S)
         self.settled = self._register_labeled_counter("comity_intents_settled_total")
-        self.asks = self._register_counter("comity_asks_sent_total")
+        self.vote_requests_sent = self._register_counter("comity_asks_sent_total")
         self.votes = self._register_labeled_counter("comity_votes_total")
         self.declined = self._register_labeled_counter("comity_asks_declined_total")
         # Prometheus sees an increase only if the series existed before.
@@ -92,17 +92,17 @@ class Metrics:
         self.adverse = self._register_labeled_counter("comity_adverse_records_total")
         self.rejected = self._register_labeled_counter("comity_records_rejected_total")
         self.parked = self._register_counter("comity_records_parked_total")
-        self.versions_wrong = self._register_labeled_gauge("comity_versions_wrong")
+        self.versions_invalidated = self._register_labeled_gauge("comity_versions_wrong")
         self.pages = self._register_labeled_counter("comity_feed_pages_total")
         self.epoch = self._register_gauge("comity_epoch_number")
         self.log_records = self._register_labeled_gauge("comity_log_records")
         self.log_witnessed = self._register_labeled_gauge("comity_log_witnessed_records")
         self.log_unwitnessed = self._register_labeled_gauge("comity_log_unwitnessed_seconds")
-        self.set_back = self._register_gauge("comity_store_set_back")
+        self.store_rolled_back = self._register_gauge("comity_store_set_back")
 
         self.queue = self._register_gauge("comity_worker_queue_calls")
-        self.call_seconds = self._register_histogram("comity_worker_call_seconds", _CALL_S)
-        self.commit_seconds = self._register_histogram("comity_store_commit_seconds", _COMMIT_S)
+        self.call_seconds = self._register_histogram("comity_worker_call_seconds", _CALL_BUCKETS_S)
+        self.commit_seconds = self._register_histogram("comity_store_commit_seconds", _COMMIT_BUCKETS_S)
         self.store_bytes = self._register_gauge("comity_store_bytes")
         self.disk_free = self._register_gauge("comity_disk_free_bytes")
         self.disk = self._register_gauge("comity_disk_bytes")

@@ -17,14 +17,14 @@ from comity.protocol.errors import ConfigError
 
 log = structlog.get_logger("comity.node")
 
-SOCKET: Final = "NOTIFY_SOCKET"
-WATCHDOG: Final = "WATCHDOG_USEC"
+SOCKET_VARIABLE: Final = "NOTIFY_SOCKET"
+WATCHDOG_VARIABLE: Final = "WATCHDOG_USEC"
 PATH_BYTES_MAX: Final = 107
 """Bytes that fit into sun_path of a Unix socket, on Linux."""
 WATCHDOG_S_MIN: Final = 0.5
 """With a shorter timeout, the node would be busy with sending signs of life."""
 WATCHDOG_S_MAX: Final = 86_400.0
-MORE_TIME_S: Final = 180
+STARTUP_EXTENSION_S: Final = 180
 """Seconds that a start may take after its last progress. The unit gives a start without progress as many."""
 
 
@@ -47,24 +47,27 @@ class SystemdNotifier:
         Raises:
             ConfigError: a variable has a value that no service manager sets.
         """
-        address = environment.get(SOCKET, "")
+        address = environment.get(SOCKET_VARIABLE, "")
         if address and (address[0] not in "/@" or len(address.encode()) > PATH_BYTES_MAX):
             raise ConfigError(
-                f"{SOCKET} must be an absolute path or an abstract socket name of at most {PATH_BYTES_MAX} bytes."
+                f"{SOCKET_VARIABLE} must be an absolute path or an abstract socket name of at most"
+                f" {PATH_BYTES_MAX} bytes."
             )
-        timeout = environment.get(WATCHDOG, "")
+        timeout = environment.get(WATCHDOG_VARIABLE, "")
         if not timeout or not address:
             return cls(address)
         if not timeout.isascii() or not timeout.isdecimal() or len(timeout) > len("86400000000"):
-            raise ConfigError(f"{WATCHDOG} must be a whole number of microseconds, up to one day.")
+            raise ConfigError(f"{WATCHDOG_VARIABLE} must be a whole number of microseconds, up to one day.")
         seconds = int(timeout) / 1e6
         if not WATCHDOG_S_MIN <= seconds <= WATCHDOG_S_MAX:
-            raise ConfigError(f"{WATCHDOG} must specify a timeout between {WATCHDOG_S_MIN} s and one day.")
+            raise ConfigError(
+                f"{WATCHDOG_VARIABLE} must specify a timeout between {WATCHDOG_S_MIN} s and one day."
+            )
         return cls(address, seconds)
 
     def extend_startup_timeout(self, status: str) -> None:
         """Tell the manager that a long start makes progress, so that it waits beyond its timeout."""
-        self._send_notification(f"EXTEND_TIMEOUT_USEC={MORE_TIME_S * 1_000_000}\nSTATUS={status}")
+        self._send_notification(f"EXTEND_TIMEOUT_USEC={STARTUP_EXTENSION_S * 1_000_000}\nSTATUS={status}")
 
     def notify_ready(self, status: str) -> None:
         """Tell the manager that the node serves. The manager shows `status`, which is one line."""

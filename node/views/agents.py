@@ -19,8 +19,8 @@ from comity.node.derived_state.agents import (
 from comity.node.store.agent_requests import AgentRequest
 from comity.node.views import api_listings, node_state
 
-CALLS_USUAL: Final = 50
-IN_FORCE: Final = ("in force", "replaced")
+DEFAULT_CALLS_LIMIT: Final = 50
+ACTIVE_STATES: Final = ("in force", "replaced")
 
 
 def list_agent_credentials(core: CoalitionCore, key: str = "") -> list[AgentCredential]:
@@ -30,25 +30,27 @@ def list_agent_credentials(core: CoalitionCore, key: str = "") -> list[AgentCred
         rows = [
             row for row in node_state.list_credential_entries(coalition) if row["subject_kind"] == "agent"
         ]
-        continued = {(row["subject"], row.get("previous")) for row in rows}
+        superseded = {(row["subject"], row.get("previous")) for row in rows}
         for row in rows:
             if key and (row["member"], row["key"]["value"]) != (coalition.identity.member, key):
                 continue
-            credential, *above = get_credential_chain(bytes.fromhex(row["credential"]), coalition.holdings)
-            reads, makes = split_read_write_patterns(row["member"], row["assets"])
-            shown: AgentCredential = {
+            credential, *delegator_chain = get_credential_chain(
+                bytes.fromhex(row["credential"]), coalition.record_set
+            )
+            reads, writes = split_read_write_patterns(row["member"], row["assets"])
+            entry: AgentCredential = {
                 **row,
                 "coalition": coalition.coalition.hex(),
                 "coalition_name": coalition.name,
-                "delegators": [link.body.subject for link in above],
+                "delegators": [link.body.subject for link in delegator_chain],
                 "reads": reads,
-                "makes": makes,
-                "current": (row["subject"], row["credential"]) not in continued,
+                "makes": writes,
+                "current": (row["subject"], row["credential"]) not in superseded,
                 "suspended_until": get_active_suspension_end(coalition, credential),
                 "suspensions": len(list_suspension_end_times(coalition, credential)),
-                "unconfirmed": coalition.restored.find_unconfirmed_credential(credential.id) is not None,
+                "unconfirmed": coalition.restore_state.find_unconfirmed_credential(credential.id) is not None,
             }
-            numbered.append((credential.header.number, shown))
+            numbered.append((credential.header.number, entry))
     return [row for _, row in sorted(numbered, key=lambda pair: -pair[0])]
 
 
@@ -67,34 +69,34 @@ def list_agents(core: CoalitionCore) -> list[AgentSummary]:
                 "requests_today": today,
             }
         by_id[name]["credentials"].append(row)
-        if state in IN_FORCE:
+        if state in ACTIVE_STATES:
             by_id[name]["state"] = "in force"
     return sorted(by_id.values(), key=lambda agent: (agent["member"] != core.identity.member, agent["agent"]))
 
 
-def find_agent_by_name(listed: list[AgentSummary], name: str, member: str) -> AgentSummary:
+def find_agent_by_name(summaries: list[AgentSummary], name: str, member: str) -> AgentSummary:
     """The agent with a SPIFFE id, or with its end. An own agent comes before a partner's.
 
     Raises:
         Refused: `not_found`.
     """
-    fitting = [agent for agent in listed if agent["agent"] == name or agent["agent"].endswith(f"/{name}")]
-    fitting = [agent for agent in fitting if agent["member"] == member] or fitting
-    if len(fitting) != 1:
-        known = format_truncated_list([agent["agent"] for agent in fitting or listed]) or "none"
-        count = "more than one" if fitting else "no"
+    matches = [agent for agent in summaries if agent["agent"] == name or agent["agent"].endswith(f"/{name}")]
+    matches = [agent for agent in matches if agent["member"] == member] or matches
+    if len(matches) != 1:
+        choices = format_truncated_list([agent["agent"] for agent in matches or summaries]) or "none"
+        count = "more than one" if matches else "no"
         raise RequestRefusedError(
             "not_found",
             f"Cannot identify the agent {name!r:.80}, because {count} agent has that name. Choose from:"
-            f" {known}.",
+            f" {choices}.",
             404,
             "To list all agents, run: comity agent list",
         )
-    return fitting[0]
+    return matches[0]
 
 
 def get_agent_details(
-    core: CoalitionCore, name: str, before: str = "", since: int = 0, limit: int = CALLS_USUAL
+    core: CoalitionCore, name: str, before: str = "", since: int = 0, limit: int = DEFAULT_CALLS_LIMIT
 ) -> AgentDetails:
     """An agent with one page of its calls.
 
@@ -104,11 +106,11 @@ def get_agent_details(
     summary = find_agent_by_name(list_agents(core), name, core.identity.member)
     requests = get_agent_requests(core)
     calls = requests.list_by_agent(summary["agent"], limit + 1, before, since)
-    wanted = ListFilter(since=since, person=summary["agent"], member=summary["member"], limit=limit)
+    selection = ListFilter(since=since, person=summary["agent"], member=summary["member"], limit=limit)
     intents: list[Any] = [
         row
         for coalition in (() if before else core.coalitions.list_active_cores())
-        for row in api_listings.list_intents(coalition, wanted).rows
+        for row in api_listings.list_intents(coalition, selection).rows
         if row["requester"] == summary["agent"] and requests.get(row["run"]) is None
     ]
     return {

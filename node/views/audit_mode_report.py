@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from comity.attestation.authority.credentials import CredentialChain
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import (
-    EVERY,
+    ALL_COLUMNS_KEY,
     find_plain_column_keys,
     get_policy_column_classes,
     unpack_column_classes,
 )
-from comity.node.client.audit_mode_file import EVERYTHING
-from comity.node.client.local_node import REALM as LOCAL_REALM
+from comity.node.client.audit_mode_file import ALL_ASSETS_PATTERN
+from comity.node.client.local_node import LOCAL_ENVIRONMENT as LOCAL_REALM
 from comity.node.client.problems import RequestRefusedError, format_clause
 from comity.node.coalition.unclassified_columns import (
     build_propagation_gap_notice,
@@ -51,10 +51,10 @@ from comity.protocol.serialization.name_escaping import escape_column_name, qual
 if TYPE_CHECKING:
     from comity.node.client.governance_responses import AuditModeEntry, AuditModeReport, ClassificationGap
 
-_ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", UNGOVERNED)
+_OUTCOME_ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", UNGOVERNED)
 """The outcomes in the order in which the report lists them: the worst first."""
 _SAME_STEP: Final = "it is an input of the same step"
-_PASSES: Final = frozenset({"execute", "restrict"})
+_PASSING_OUTCOMES: Final = frozenset({"execute", "restrict"})
 
 
 def build_audit_mode_report(core: CoalitionCore, pattern: str = "", since: int = 0) -> AuditModeReport:
@@ -69,71 +69,79 @@ def build_audit_mode_report(core: CoalitionCore, pattern: str = "", since: int =
     """
     try:
         member, domains = core.identity.member, core.coalitions.collect_writer_domains()
-        wanted = qualify_asset_pattern(
-            pattern or EVERYTHING, member=member, domains=domains, of_everybody=True
+        asset_pattern = qualify_asset_pattern(
+            pattern or ALL_ASSETS_PATTERN, member=member, domains=domains, of_everybody=True
         )
     except ConfigError as exc:
         raise RequestRefusedError("form_invalid", str(exc), 422) from exc
     rows = core.store.list_observations()
-    newest = _collect_latest_reasons(core, rows)
-    asked = [row for row in rows if row.asset and row.updated >= since and matches_pattern(wanted, row.asset)]
-    shown = sorted((row for row in asked if row.asset in newest), key=_build_sort_key)
-    assets = {row.asset for row in shown}
-    ungoverned = {asset for asset in assets if _is_ungoverned(core, asset, newest)}
-    readers, policy = _map_downstream_assets(newest), compute_active_policy_digest(core)
+    latest_reasons = _collect_latest_reasons(core, rows)
+    matching = [
+        row
+        for row in rows
+        if row.asset and row.updated >= since and matches_pattern(asset_pattern, row.asset)
+    ]
+    reported = sorted((row for row in matching if row.asset in latest_reasons), key=_build_sort_key)
+    assets = {row.asset for row in reported}
+    ungoverned = {asset for asset in assets if _is_ungoverned(core, asset, latest_reasons)}
+    readers, policy = _map_downstream_assets(latest_reasons), compute_active_policy_digest(core)
     entries = [
-        _build_report_entry(core, row, newest, readers, policy)
-        for row in shown
+        _build_report_entry(core, row, latest_reasons, readers, policy)
+        for row in reported
         if row.asset not in ungoverned
     ]
     return {
         "patterns": list(core.read_audit_mode().patterns),
         "assets": len(assets),
         "ungoverned": sorted(ungoverned),
-        "enforced": sorted({row.asset for row in asked} - assets),
+        "enforced": sorted({row.asset for row in matching} - assets),
         "observations": [entry for entry in entries if entry["outcome"] != UNGOVERNED or entry["in_newest"]],
         "gaps": [
             {"first": int(row.reason.removeprefix(GAP)), "last": row.updated}
             for row in rows
             if not row.asset and row.updated >= since and row.reason != ALIVE
         ],
-        "left_open": list(_iter_classification_gaps(core, sorted(assets), newest)),
+        "left_open": list(_iter_classification_gaps(core, sorted(assets), latest_reasons)),
     }
 
 
 def _iter_classification_gaps(
-    core: CoalitionCore, assets: Iterable[str], newest: LatestReasons
+    core: CoalitionCore, assets: Iterable[str], latest_reasons: LatestReasons
 ) -> Iterator[ClassificationGap]:
     """The columns of these assets that no class reaches, and the assets at which classes end."""
-    governance = core.holdings.get_governance()
+    governance = core.record_set.get_governance()
     if governance is None:
         return
-    classed = index_classified_columns(rule for bundle in governance.bundles for rule in bundle.policy.assets)
+    classified = index_classified_columns(
+        rule for bundle in governance.policies for rule in bundle.policy.assets
+    )
     for asset in assets:
-        seen = newest[asset][0]
+        observation = latest_reasons[asset][0]
         state = None if governance.is_governed(asset) else get_predicted_governance_state(core, asset)
         if state is not None and state.column_classes:
             yield build_propagation_gap_notice(asset, state.column_classes[0].origin or "its inputs")
-        contacts = _find_unclassified_personal_columns(core, governance, asset, seen)
-        yield from find_unclassified_columns(classed, asset, seen.unclassed, contacts)
+        contacts = _find_unclassified_personal_columns(core, governance, asset, observation)
+        yield from find_unclassified_columns(classified, asset, observation.unclassed, contacts)
 
 
 def _find_unclassified_personal_columns(
-    core: CoalitionCore, governance: Governance, asset: str, seen: AuditModeOutcome
+    core: CoalitionCore, governance: Governance, asset: str, observation: AuditModeOutcome
 ) -> dict[str, str]:
     """The columns whose values look personal, and that neither have a class nor are called plain."""
-    if not seen.contacts:
+    if not observation.contacts:
         return {}
     decided = find_plain_column_keys(governance, asset, ("", asset)).union(
         *get_policy_column_classes(governance, asset).values()
     )
     # The state of an output lacks the declared columns that would be dropped. Those of its inputs have their names.
-    for state in filter(None, (get_predicted_governance_state(core, name) for name in (asset, *seen.inputs))):
+    for state in filter(
+        None, (get_predicted_governance_state(core, name) for name in (asset, *observation.inputs))
+    ):
         decided.update(*unpack_column_classes(governance, state.column_classes).values())
     return {
         name: kind
-        for name, kind in seen.contacts.items()
-        if decided.isdisjoint({EVERY, *compute_matching_keys(escape_column_name(name))})
+        for name, kind in observation.contacts.items()
+        if decided.isdisjoint({ALL_COLUMNS_KEY, *compute_matching_keys(escape_column_name(name))})
     }
 
 
@@ -142,68 +150,79 @@ LatestReasons: TypeAlias = Mapping[str, list[AuditModeOutcome]]
 
 
 def _collect_latest_reasons(core: CoalitionCore, rows: Iterable[ObservationRow]) -> LatestReasons:
-    governance, observed = core.holdings.get_governance(), core.read_audit_mode()
+    governance, audit_scope = core.record_set.get_governance(), core.read_audit_mode()
     by_asset: dict[str, list[AuditModeOutcome]] = {}
     for row in rows:
         is_enforced = (
-            governance is not None and governance.is_governed(row.asset) and not observed.covers(row.asset)
+            governance is not None and governance.is_governed(row.asset) and not audit_scope.covers(row.asset)
         )
         if row.asset and not is_enforced:
             by_asset.setdefault(row.asset, []).append(decode_audit_mode_outcome(row))
     return {
-        asset: [seen for seen in listed if seen.noted == max(other.noted for other in listed)]
-        for asset, listed in by_asset.items()
+        asset: [
+            observation
+            for observation in observations
+            if observation.noted == max(other.noted for other in observations)
+        ]
+        for asset, observations in by_asset.items()
     }
 
 
-def _is_ungoverned(core: CoalitionCore, asset: str, newest: LatestReasons) -> bool:
+def _is_ungoverned(core: CoalitionCore, asset: str, latest_reasons: LatestReasons) -> bool:
     """Whether no policy covers an asset, nor did one cover an input of its newest run."""
-    governance = core.holdings.get_governance()
-    is_named = governance is not None and governance.is_governed(asset)
-    return not is_named and all(seen.outcome == UNGOVERNED for seen in newest[asset])
+    governance = core.record_set.get_governance()
+    is_governed = governance is not None and governance.is_governed(asset)
+    return not is_governed and all(observation.outcome == UNGOVERNED for observation in latest_reasons[asset])
 
 
-def _map_downstream_assets(newest: LatestReasons) -> dict[str, list[str]]:
+def _map_downstream_assets(latest_reasons: LatestReasons) -> dict[str, list[str]]:
     """By asset: the assets whose newest run read it."""
     readers: defaultdict[str, set[str]] = defaultdict(set)
-    for asset, listed in newest.items():
-        for name in {name for seen in listed for name in seen.inputs if name not in seen.of_others} - {asset}:
+    for asset, observations in latest_reasons.items():
+        for name in {
+            name
+            for observation in observations
+            for name in observation.inputs
+            if name not in observation.of_others
+        } - {asset}:
             readers[name].add(asset)
     return {name: sorted(assets) for name, assets in readers.items()}
 
 
 def _build_sort_key(row: ObservationRow) -> tuple[str, int]:
-    return row.asset, _ORDER.index(decode_audit_mode_outcome(row).outcome)
+    return row.asset, _OUTCOME_ORDER.index(decode_audit_mode_outcome(row).outcome)
 
 
 def _build_report_entry(
     core: CoalitionCore,
     row: ObservationRow,
-    newest: LatestReasons,
+    latest_reasons: LatestReasons,
     readers: Mapping[str, list[str]],
     policy: str,
 ) -> AuditModeEntry:
-    seen = decode_audit_mode_outcome(row)
-    in_newest = seen in newest[row.asset]
-    outdated = seen.policy != policy
+    observation = decode_audit_mode_outcome(row)
+    in_newest = observation in latest_reasons[row.asset]
+    outdated = observation.policy != policy
     advice, command = (
-        _suggest_next_action(core, row.asset, seen, newest) if in_newest and not outdated else ("", "")
+        _suggest_next_action(core, row.asset, observation, latest_reasons)
+        if in_newest and not outdated
+        else ("", "")
     )
-    withholds = in_newest and seen.outcome == "restrict" and seen.cause.code != "kept_apart"
-    columns = str(seen.cause.parameters.get("columns", "")).replace(",", ", ")
-    if not columns and (classes := seen.cause.parameters.get("column_classes")):
+    withholds = in_newest and observation.outcome == "restrict" and observation.cause.code != "kept_apart"
+    columns = str(observation.cause.parameters.get("columns", "")).replace(",", ", ")
+    if not columns and (classes := observation.cause.parameters.get("column_classes")):
         columns = f"the columns with the class {str(classes).replace(',', ' or ')}"
-    if advice and withholds and columns and seen.own_store:
+    if advice and withholds and columns and observation.own_store:
         advice += f". If the asset is a database table, first allow NULL in {columns}"
     return {
         "asset": row.asset,
-        "outcome": seen.outcome,
-        "code": seen.cause.code,
-        "rule": seen.cause.rule,
-        "message": describe_cause_with_columns(seen.cause) if seen.cause.code else "",
-        "runs": seen.runs,
-        "partitions": seen.partitions,
-        "first": seen.since,
+        "outcome": observation.outcome,
+        "code": observation.cause.code,
+        "rule": observation.cause.rule,
+        "message": describe_cause_with_columns(observation.cause) if observation.cause.code else "",
+        "runs": observation.runs,
+        "partitions": observation.partitions,
+        "first": observation.since,
         "last": row.updated,
         "in_newest": in_newest,
         "outdated": outdated,
@@ -214,117 +233,128 @@ def _build_report_entry(
 
 
 def _suggest_next_action(
-    core: CoalitionCore, asset: str, seen: AuditModeOutcome, newest: LatestReasons
+    core: CoalitionCore, asset: str, observation: AuditModeOutcome, latest_reasons: LatestReasons
 ) -> tuple[str, str]:
     """The next thing to do about a reason, and the command for it if there is one."""
     if get_default_environment(core) == LOCAL_REALM:
         # Its rules are files of the project. Without them it has everything under observation.
         advice = "write rules for the project, then run it again to see what would be withheld in production"
         return advice, "comity policy template comity --dagster ."
-    if seen.hint:
-        return format_clause(seen.hint), ""
-    if seen.outcome in _PASSES:
-        if any(reason.outcome not in _PASSES for reason in newest[asset]):
+    if observation.hint:
+        return format_clause(observation.hint), ""
+    if observation.outcome in _PASSING_OUTCOMES:
+        if any(reason.outcome not in _PASSING_OUTCOMES for reason in latest_reasons[asset]):
             return "first resolve whatever blocks this asset; this restriction will still apply afterward", ""
-        return _suggest_enforcement(core, asset, seen, newest)
-    if seen.cause.code == "input_without_lineage":
-        return _suggest_lineage_fix(core, str(seen.cause.parameters["asset"]), seen)
-    need = next(iter(seen.needs), None)
+        return _suggest_enforcement(core, asset, observation, latest_reasons)
+    if observation.cause.code == "input_without_lineage":
+        return _suggest_lineage_fix(core, str(observation.cause.parameters["asset"]), observation)
+    need = next(iter(observation.needs), None)
     if need is not None and need.code == "approval":
-        wanted = str(need.parameters.get("class", ""))
-        if not _has_authority_class_holder(core, wanted):
+        authority_class = str(need.parameters.get("class", ""))
+        if not _has_authority_class_holder(core, authority_class):
             command = (
-                f"comity credential issue --subject SUBJECT --kind person --class {quote_for_shell(wanted)}"
-                " --public FILE"
+                "comity credential issue --subject SUBJECT --kind person --class"
+                f" {quote_for_shell(authority_class)} --public FILE"
             )
             return (
-                f"no one can approve it yet, so issue a credential with the authority class {wanted}",
+                f"no one can approve it yet, so issue a credential with the authority class {authority_class}",
                 command,
             )
-        advice, command = _suggest_enforcement(core, asset, seen, newest)
+        advice, command = _suggest_enforcement(core, asset, observation, latest_reasons)
         return (
-            f"each run will need approval from someone with the authority class {wanted}, so notify them and"
+            f"each run will need approval from someone with the authority class {authority_class}, so notify them and"
             f" then {advice}"
         ), command
-    term = need or seen.cause
-    page = find_catalog_entry(term.code, *(("need",) if need is not None else ("node", "cause")))
+    coded_reason = need or observation.cause
+    page = find_catalog_entry(coded_reason.code, *(("need",) if need is not None else ("node", "cause")))
     if page is None:
-        advice = f"change the policy rule {seen.cause.rule}, or change what the step requests"
+        advice = f"change the policy rule {observation.cause.rule}, or change what the step requests"
         return advice, "comity coalition show --full"
-    commands = fill_command_placeholders(page.commands, term.parameters, {"assets": [{"asset": asset}]})
+    commands = fill_command_placeholders(
+        page.commands, coded_reason.parameters, {"assets": [{"asset": asset}]}
+    )
     return page.how, next(iter(commands), "")
 
 
 def _suggest_enforcement(
-    core: CoalitionCore, asset: str, seen: AuditModeOutcome, newest: LatestReasons
+    core: CoalitionCore, asset: str, observation: AuditModeOutcome, latest_reasons: LatestReasons
 ) -> tuple[str, str]:
     """How to enforce an asset. Its inputs come first, because only enforced steps make versions with lineage."""
-    first, why = _find_first_asset_to_enforce(core, asset, seen, newest)
-    if first == asset and (lacking := _find_input_without_lineage(core, seen)):
-        return _suggest_lineage_fix(core, lacking, seen)
+    first, explanation = _find_first_asset_to_enforce(core, asset, observation, latest_reasons)
+    if first == asset and (without_lineage := _find_input_without_lineage(core, observation)):
+        return _suggest_lineage_fix(core, without_lineage, observation)
     if first != asset:
-        named = format_local_asset_name(core, first)
-        if any(reason.outcome not in _PASSES for reason in newest.get(first, ())):
-            return f"first resolve the issues reported for {named}, because {why}", ""
-        advice = f"enforce {named} first, because {why}"
-    elif seen.outcome == "execute":
+        display_name = format_local_asset_name(core, first)
+        if any(reason.outcome not in _PASSING_OUTCOMES for reason in latest_reasons.get(first, ())):
+            return f"first resolve the issues reported for {display_name}, because {explanation}", ""
+        advice = f"enforce {display_name} first, because {explanation}"
+    elif observation.outcome == "execute":
         advice = "enforce it, since no rule blocks it"
     else:
         advice = "enforce it if this outcome is what you want; otherwise, change " + (
-            f"the rule {seen.cause.rule}" if seen.cause.rule else "the policy"
+            f"the rule {observation.cause.rule}" if observation.cause.rule else "the policy"
         )
     return advice, f"comity observe end {quote_for_shell(format_local_asset_name(core, first))}"
 
 
 def _find_first_asset_to_enforce(
-    core: CoalitionCore, asset: str, seen: AuditModeOutcome, newest: LatestReasons
+    core: CoalitionCore, asset: str, observation: AuditModeOutcome, latest_reasons: LatestReasons
 ) -> tuple[str, str]:
     """The first asset under observation on the way to this one, and why it comes first.
 
     It is the asset itself if its inputs are enforced. A step is enforced as a whole. So its inputs come first also for
     an asset that the step makes from none of them, such as a seed of dbt.
     """
-    observed, passed, why = core.read_audit_mode(), {asset}, ""
-    while above := [name for name in seen.inputs if observed.covers(name) and name not in passed]:
-        asset = next((name for name in above if name not in seen.of_others), above[0])
-        why = why or (_SAME_STEP if asset in seen.of_others else "it is upstream")
-        passed.add(asset)
-        if asset not in newest:
+    audit_scope, visited, explanation = core.read_audit_mode(), {asset}, ""
+    while upstream := [
+        name for name in observation.inputs if audit_scope.covers(name) and name not in visited
+    ]:
+        asset = next((name for name in upstream if name not in observation.of_others), upstream[0])
+        explanation = explanation or (_SAME_STEP if asset in observation.of_others else "it is upstream")
+        visited.add(asset)
+        if asset not in latest_reasons:
             break
-        seen = newest[asset][0]
-    return asset, why
+        observation = latest_reasons[asset][0]
+    return asset, explanation
 
 
-def _suggest_lineage_fix(core: CoalitionCore, asset: str, seen: AuditModeOutcome) -> tuple[str, str]:
+def _suggest_lineage_fix(core: CoalitionCore, asset: str, observation: AuditModeOutcome) -> tuple[str, str]:
     """How to give lineage to an input that has none. Its data need no record if each run makes them anew."""
-    named = format_local_asset_name(core, asset)
+    display_name = format_local_asset_name(core, asset)
     if core.read_audit_mode().covers(asset):
-        return f"enforce {named} first, because {_SAME_STEP}", f"comity observe end {quote_for_shell(named)}"
-    if asset in seen.beside:
+        return (
+            f"enforce {display_name} first, because {_SAME_STEP}",
+            f"comity observe end {quote_for_shell(display_name)}",
+        )
+    if asset in observation.beside:
         return (
             (
-                f"keep running it together with {named}, which will get lineage the next time it is"
+                f"keep running it together with {display_name}, which will get lineage the next time it is"
                 " materialized"
             ),
             "",
         )
     return (
-        f"materialize {named} again, or adopt its existing data",
-        f"comity adopt {quote_for_shell(named)} --file FILE",
+        f"materialize {display_name} again, or adopt its existing data",
+        f"comity adopt {quote_for_shell(display_name)} --file FILE",
     )
 
 
-def _find_input_without_lineage(core: CoalitionCore, seen: AuditModeOutcome) -> str:
+def _find_input_without_lineage(core: CoalitionCore, observation: AuditModeOutcome) -> str:
     """An input that was under observation, is enforced now, and has no version with lineage yet; empty if none is."""
     realm = get_default_environment(core)
-    lacking = (name for name in seen.inputs if not list_effective_heads(core, name, realm=realm))
-    return next(lacking, "")
+    without_lineage = (
+        name for name in observation.inputs if not list_effective_heads(core, name, realm=realm)
+    )
+    return next(without_lineage, "")
 
 
 def _has_authority_class_holder(core: CoalitionCore, name: str) -> bool:
-    held = (
+    credentials = (
         r
-        for r in core.holdings.list_by_type(Credential)
+        for r in core.record_set.list_by_type(Credential)
         if name in expand_authority_classes(core, r.body.classes)
     )
-    return any(isinstance(validate_credential_chain(core, record.id), CredentialChain) for record in held)
+    return any(
+        isinstance(validate_credential_chain(core, record.id), CredentialChain) for record in credentials
+    )

@@ -50,142 +50,155 @@ _AssetLister: TypeAlias = Callable[[str], set[str]]
 _PendingReview: TypeAlias = tuple[VerifiedRecord[Intent], bytes, CodedReason]
 
 
-def _resolve_asset_ids(core: CoalitionCore, form: CodeRequest, known: _AssetLister) -> dict[str, str]:
+def _resolve_asset_ids(
+    core: CoalitionCore, request: CodeRequest, list_assets: _AssetLister
+) -> dict[str, str]:
     """The whole id for each name in the form's sources. Under a pattern, a name may lack its prefix."""
     ids: dict[str, str] = {}
-    for name in form.sources.assets:
+    for name in request.sources.assets:
         asset, pattern, *_ = (*name.split(" "), "")
         asset = ids[name] = resolve_asset_id(core, asset)
-        domain, end = AssetName.from_id(asset).member, f"/{split_asset_name(asset)[-1]}"
-        if "*" in pattern and asset not in known(domain):
-            fitting = (
-                full for full in known(domain) if full.endswith(end) and matches_pattern(pattern, full)
+        domain, suffix = AssetName.from_id(asset).member, f"/{split_asset_name(asset)[-1]}"
+        if "*" in pattern and asset not in list_assets(domain):
+            matches = (
+                full
+                for full in list_assets(domain)
+                if full.endswith(suffix) and matches_pattern(pattern, full)
             )
-            ids[name] = min(fitting, default=asset)
+            ids[name] = min(matches, default=asset)
     return ids
 
 
 def _list_known_assets(core: CoalitionCore, domain: str) -> set[str]:
     """The assets of a domain that have a version or a recent request."""
     newest = core.store.find_by_kind("intent", coalition=core.coalition, limit=RECENT_MAX)
-    asked = core.holdings.get_all((record.id for record in newest), Intent)
-    recent = {group.asset for intent in asked for group in intent.body.classes}
+    intents = core.record_set.get_all((record.id for record in newest), Intent)
+    recent = {group.asset for intent in intents for group in intent.body.classes}
     return recent.union(iter_domain_assets(core.store, domain, core.coalition))
 
 
-def save_and_inspect_code(core: CoalitionCore, form: CodeRequest) -> list[AssetCodeDetails]:
-    """Keep the lists of a checkout, and answer as `look_at_code` does."""
-    looks = inspect_code(core, form)
+def save_and_inspect_code(core: CoalitionCore, request: CodeRequest) -> list[AssetCodeDetails]:
+    """Keep the lists of a checkout, and answer as `inspect_code` does."""
+    results = inspect_code(core, request)
     store_file_lists(
-        core, form.sources, _resolve_asset_ids(core, form, cache(partial(_list_known_assets, core)))
+        core, request.sources, _resolve_asset_ids(core, request, cache(partial(_list_known_assets, core)))
     )
-    return looks
+    return results
 
 
-def inspect_code(core: CoalitionCore, form: CodeRequest) -> list[AssetCodeDetails]:
+def inspect_code(core: CoalitionCore, request: CodeRequest) -> list[AssetCodeDetails]:
     """The code of each asset of a form, in its order.
 
     Raises:
         Refused: `form_invalid`, `not_found`, `governance_missing`.
     """
-    known = cache(partial(_list_known_assets, core))
-    assets = _resolve_asset_ids(core, form, known)
-    digests, lists = form.sources.compute_digests(assets), index_file_lists(form.sources)
+    list_assets = cache(partial(_list_known_assets, core))
+    assets = _resolve_asset_ids(core, request, list_assets)
+    digests, lists = request.sources.compute_digests(assets), index_file_lists(request.sources)
     codes = [
-        CodeReviewState(core, asset, digests.get(name), given=lists[name]) for name, asset in assets.items()
+        CodeReviewState(core, asset, digests.get(name), checkout_lists=lists[name])
+        for name, asset in assets.items()
     ]
-    if form.intent:
-        intent = core.holdings.get(parse_hex_id(form.intent, "intent"), Intent)
+    if request.intent:
+        intent = core.record_set.get(parse_hex_id(request.intent, "intent"), Intent)
         if intent is None:
             raise RequestRefusedError(
-                "not_found", f"This node has no intent with the ID {form.intent[:16]}.", 404
+                "not_found", f"This node has no intent with the ID {request.intent[:16]}.", 404
             )
         sources = {group.asset: group.source for group in intent.body.classes}
         codes += [CodeReviewState(core, asset, source, intent) for asset, source in sources.items()]
     chain = (
-        validate_credential_chain(core, parse_hex_id(form.credential, "credential"))
-        if form.credential
+        validate_credential_chain(core, parse_hex_id(request.credential, "credential"))
+        if request.credential
         else ""
     )
-    if form.credential and core.holdings.edition < Edition.FOURTH:
+    if request.credential and core.record_set.edition < Edition.FOURTH:
         chain = f"the coalition {core.name} does not support code reviews yet; run `comity coalition upgrade`"
-    lacking: dict[bytes, dict[str, list[_PendingReview]]] = {}
-    return [_inspect_asset_code(code, chain, form.claim, lacking, known) for code in codes]
+    pending_reviews: dict[bytes, dict[str, list[_PendingReview]]] = {}
+    return [_inspect_asset_code(code, chain, request.claim, pending_reviews, list_assets) for code in codes]
 
 
 def _inspect_asset_code(
     code: CodeReviewState,
     chain: CredentialChain | str,
     claim: str,
-    lacking: dict[bytes, dict[str, list[_PendingReview]]],
-    known: _AssetLister,
+    pending_reviews: dict[bytes, dict[str, list[_PendingReview]]],
+    list_assets: _AssetLister,
 ) -> AssetCodeDetails:
     """Look at one asset. `lacking` collects the outputs that wait for a review, by intent and asset."""
     core, asset = code.core, code.asset
-    asked = core.store.find_intent_ids(core.coalition, asset=asset, limit=REQUESTS_MAX)
-    for intent in core.holdings.get_all((request for request in asked if request not in lacking), Intent):
-        of_intent = lacking[intent.id] = {}
+    intent_ids = core.store.find_intent_ids(core.coalition, asset=asset, limit=REQUESTS_MAX)
+    for intent in core.record_set.get_all(
+        (intent_id for intent_id in intent_ids if intent_id not in pending_reviews), Intent
+    ):
+        pending_by_asset = pending_reviews[intent.id] = {}
         if is_intent_open(core, intent):
             for group, need in list_missing_reviews(core, intent):
-                of_intent.setdefault(group.asset, []).append((intent, group.source or b"", need))
-    waiting = [entry for intent in asked for entry in lacking.get(intent, {}).get(asset, ())]
-    same = [
+                pending_by_asset.setdefault(group.asset, []).append((intent, group.source or b"", need))
+    waiting = [entry for intent in intent_ids for entry in pending_reviews.get(intent, {}).get(asset, ())]
+    same_code = [
         (CodeReviewState(core, asset, source, intent), need)
         for intent, source, need in waiting
         if source == code.source
     ]
     problem = chain if isinstance(chain, str) else code.explain_invalid_statement(chain, claim)
     note = ""
-    if isinstance(chain, CredentialChain) and claim == REVIEWED and same and not problem:
+    if isinstance(chain, CredentialChain) and claim == REVIEWED and same_code and not problem:
         # A review that does not help a preview still counts in the environments of its credential.
         realms = {intent.header.realm for intent, source, _ in waiting if source == code.source}
-        if beyond := {
+        if uncovered := {
             realm
             for realm in realms
             if realm.startswith("preview/") and realm not in chain.subject_credential.realms
         }:
             note = (
-                f"the review will not apply to the request in {min(beyond)}, because the credential does not"
+                f"the review will not apply to the request in {min(uncovered)}, because the credential does not"
                 " cover that environment"
             )
-        meant = [
-            (other, need) for other, need in same if other.intent and other.intent.header.realm not in beyond
+        applicable = [
+            (other, need)
+            for other, need in same_code
+            if other.intent and other.intent.header.realm not in uncovered
         ]
-        if meant and not any(other.can_satisfy_need(chain, wanted) for other, wanted in meant):
-            asking, need = meant[0]
+        if applicable and not any(
+            other.can_satisfy_need(chain, other_need) for other, other_need in applicable
+        ):
+            pending_code, need = applicable[0]
             problem = (
-                asking.explain_invalid_statement(chain)
+                pending_code.explain_invalid_statement(chain)
                 or f"the request is waiting for {need.message}, and this review does not qualify"
             )
-    if waiting and not same and code.intent is None:
+    if waiting and not same_code and code.intent is None:
         intent, source, _ = waiting[0]
         changes = diff_file_lists(core, find_stored_file_lists(core, asset, source), code.file_lists)
-        how = (
+        differences = (
             f"Differences in your checkout: {format_code_changes(changes)}"
             if changes
             else "This node does not have that request's file list"
         )
         note = (
             f"the pending request {intent.id.hex()[:16]} has a different code digest, {source.hex()[:16]}."
-            f" {how}"
+            f" {differences}"
         )
-    elif not asked and code.source is not None:
-        end = f"/{split_asset_name(asset)[-1]}"
-        whole = [
-            name for name in known(AssetName.from_id(asset).member) if name.endswith(end) and name != asset
+    elif not intent_ids and code.source is not None:
+        suffix = f"/{split_asset_name(asset)[-1]}"
+        full_names = [
+            name
+            for name in list_assets(AssetName.from_id(asset).member)
+            if name.endswith(suffix) and name != asset
         ]
-        if whole := [name for name in whole if find_stored_file_lists(core, name, code.source)]:
+        if full_names := [name for name in full_names if find_stored_file_lists(core, name, code.source)]:
             note = (
-                f"this node has this code on record for {min(whole)}, and a review of {asset} does not cover"
+                f"this node has this code on record for {min(full_names)}, and a review of {asset} does not cover"
                 " that asset"
             )
     governance = require_governance(core)
-    is_covered = governance.is_governed(asset) and core.holdings.epoch.find_asset_writer(asset) is not None
+    is_covered = governance.is_governed(asset) and core.record_set.epoch.find_asset_writer(asset) is not None
     return {
-        **code.to_summary(same[0][1] if same else None),
+        **code.to_summary(same_code[0][1] if same_code else None),
         "files": sorted(read_file_digests(core, code.file_lists)) if code.file_lists is not None else None,
-        "is_decided_here": bool(asked) or is_covered,
-        "is_awaited": bool(same),
+        "is_decided_here": bool(intent_ids) or is_covered,
+        "is_awaited": bool(same_code),
         "problem": problem,
         "note": note,
     }

@@ -47,16 +47,18 @@ def find_column_origins(
     if not group.columns or column in output.list_allowed_columns():
         names = [column] if group.columns else [column, *list_pre_join_names(column)]
         labels.update(
-            *get_column_labels(governance, output.claim.state.column_classes, names, of=group.asset).values()
+            *get_column_labels(
+                governance, output.claim.state.column_classes, names, state_asset=group.asset
+            ).values()
         )
     elif column in group.columns and not _is_listed_by_all_policies(governance, group.asset, column):
         # The state of an output leaves out the declared columns that were dropped.
         labels |= _collect_input_labels(
             core, governance, list_permitted_groups(intent, permit.claims), output, column
         )
-    first = _find_origin_columns(core, governance, group, column) if labels else {}
+    origins = _find_origin_columns(core, governance, group, column) if labels else {}
     return [
-        {"data_class": name, "asset": asset, "column": unescape_column_name(first.get((name, asset), ""))}
+        {"data_class": name, "asset": asset, "column": unescape_column_name(origins.get((name, asset), ""))}
         for name, asset in sorted(labels)
     ]
 
@@ -77,7 +79,7 @@ def list_column_copies(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> l
 
 def _is_listed_by_all_policies(governance: Governance, asset: str, column: str) -> bool:
     """Whether every policy that lists columns for the asset has this one. No class follows into it then."""
-    rules = (bundle.find_asset_rule(asset) for bundle in governance.bundles)
+    rules = (bundle.find_asset_rule(asset) for bundle in governance.policies)
     listed = [{entry.name for entry in rule.columns} if rule else set[str]() for rule in rules]
     return all(column in names for names in listed)
 
@@ -85,13 +87,13 @@ def _is_listed_by_all_policies(governance: Governance, asset: str, column: str) 
 def _get_direct_labels(governance: Governance, group: PartitionGroup, column: str) -> set[Label]:
     """The classes that a policy or the definition gives to a column in this asset."""
     key = compute_column_key(column)
-    noted = {
+    declared = {
         name for note in group.column_notes if compute_column_key(note.name) == key for name in note.classes
     }
     listed = {
         label for label, keys in get_listed_column_classes(governance, group.asset).items() if key in keys
     }
-    return listed | {(name, group.asset) for name in noted - {PLAIN}}
+    return listed | {(name, group.asset) for name in declared - {PLAIN}}
 
 
 def _find_source_names(group: PartitionGroup, names: Iterable[str]) -> frozenset[str]:
@@ -115,42 +117,52 @@ def _collect_input_labels(
     states = [
         *(
             version.header.governance
-            for version in core.holdings.get_all(output.get_input_ids(), MaterializationRecord)
+            for version in core.record_set.get_all(output.get_input_ids(), MaterializationRecord)
         ),
         *(crossing.state for crossing in output.group.crossings),
         *(parent.claim.state for parent in outputs if parent.claim.index in output.group.parents),
     ]
     names = _find_source_names(output.group, [column])
-    labelled = (
-        get_column_labels(governance, keys, names) for keys in {s.column_classes for s in states if s}
-    )
-    return {label for by_name in labelled for labels in by_name.values() for label in labels}
+    labeled = (get_column_labels(governance, keys, names) for keys in {s.column_classes for s in states if s})
+    return {label for by_name in labeled for labels in by_name.values() for label in labels}
 
 
 def _find_origin_columns(
     core: CoalitionCore, governance: Governance, group: PartitionGroup, column: str
 ) -> dict[Label, str]:
     """The column in which each class was given, as far as this node holds the versions in between."""
-    first = dict.fromkeys(_get_direct_labels(governance, group, column), column)
+    origins = dict.fromkeys(_get_direct_labels(governance, group, column), column)
     names = _find_source_names(group, [column])
-    todo = deque((version, names) for version in sorted(group.collect_input_ids()))
-    seen = set(todo)
+    queue = deque((version, names) for version in sorted(group.collect_input_ids()))
+    seen = set(queue)
     for _ in range(VERSIONS_MAX):
-        if not todo:
+        if not queue:
             break
-        version, names = todo.popleft()
-        record = core.holdings.get(version, MaterializationRecord)
-        read = find_permitted_partition(record.body, core.holdings.get) if record is not None else None
-        if record is None or read is None:
-            continue
-        has = {compute_column_key(name): name for name in record.body.content.columns}
-        here = sorted(
-            {has.get(key, name) for name in names if (key := compute_column_key(name)) in has or not has}
+        version, names = queue.popleft()
+        record = core.record_set.get(version, MaterializationRecord)
+        output_details = (
+            find_permitted_partition(record.body, core.record_set.get) if record is not None else None
         )
-        for name in here:
-            first = dict.fromkeys(_get_direct_labels(governance, read.group, name), name) | first
-        above = _find_source_names(read.group, here)
-        new = [(source, above) for source in record.body.inputs if above and (source, above) not in seen]
+        if record is None or output_details is None:
+            continue
+        columns_by_key = {compute_column_key(name): name for name in record.body.content.columns}
+        version_columns = sorted(
+            {
+                columns_by_key.get(key, name)
+                for name in names
+                if (key := compute_column_key(name)) in columns_by_key or not columns_by_key
+            }
+        )
+        for name in version_columns:
+            origins = (
+                dict.fromkeys(_get_direct_labels(governance, output_details.group, name), name) | origins
+            )
+        upstream_names = _find_source_names(output_details.group, version_columns)
+        new = [
+            (source, upstream_names)
+            for source in record.body.inputs
+            if upstream_names and (source, upstream_names) not in seen
+        ]
         seen.update(new)
-        todo.extend(new)
-    return first
+        queue.extend(new)
+    return origins

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from comity.node.coalition.connectivity import (
-    ADD_ADDRESS,
+    ADD_ADDRESS_COMMAND,
     MemberConnectivity,
     compute_connectivity,
     find_dialable_members,
@@ -22,7 +22,7 @@ from comity.protocol.bodies.governance import Address
 from comity.protocol.serialization.identifiers import get_member_id
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
-WITHOUT_RELAY: Final = frozenset({"", "0.1.0", "0.2.0"})
+VERSIONS_WITHOUT_RELAY: Final = frozenset({"", "0.1.0", "0.2.0"})
 """The versions that know no relay. The earliest releases do not say their version."""
 CATCHING_UP_S: Final = 20
 """A node that meets a quorum usually votes some seconds after it has connected. Until then its decline is no fault."""
@@ -39,54 +39,68 @@ class ConnectionView:
     """
 
     def __init__(self, core: CoalitionCore, seen: Mapping[str, PeerConnection]) -> None:
-        self._core, self._own = core, core.identity.member
-        epoch = core.holdings.epoch
-        self._members = frozenset(epoch.members if self._own in epoch.members else ())
-        known = core.coalitions.addresses.get(core.coalition, {})
-        self.addresses = {member: known.get(member, ()) for member in self._members}
+        self._core, self._own_member = core, core.identity.member
+        epoch = core.record_set.epoch
+        self._members = frozenset(epoch.members if self._own_member in epoch.members else ())
+        known_addresses = core.coalitions.addresses.get(core.coalition, {})
+        self.addresses = {member: known_addresses.get(member, ()) for member in self._members}
         nodes = sorted(seen.items(), key=lambda item: (item[1].connected, not item[1].relay))
-        self.met = {
+        self.seen_members = {
             get_member_id(n): peer for n, peer in nodes if peer.since and get_member_id(n) in self._members
         }
         self.published = find_dialable_members(self.addresses) or {
-            m for m, some in self.addresses.items() if some
+            m for m, member_addresses in self.addresses.items() if member_addresses
         }
-        direct = {member: peer.dialled for member, peer in self.met.items() if not peer.relay}
-        self.dialable = set(self.published) - (self.met.keys() - direct.keys())
-        if len(direct) < len(self.met) and all(direct.values()):
+        direct = {member: peer.dialled for member, peer in self.seen_members.items() if not peer.relay}
+        self.dialable = set(self.published) - (self.seen_members.keys() - direct.keys())
+        if len(direct) < len(self.seen_members) and all(direct.values()):
             # No member has dialled this node, although one needs a relay to reach it.
-            self.dialable.discard(self._own)
-        self.dialable |= {m for m, dialled in direct.items() if dialled or self._own not in self.dialable}
+            self.dialable.discard(self._own_member)
+        self.dialable |= {
+            m for m, dialed in direct.items() if dialed or self._own_member not in self.dialable
+        }
         versions = [(get_member_id(node), text) for node, text in core.node_versions.items()]
-        self.earlier = {m for m, _ in versions} - {m for m, text in versions if text not in WITHOUT_RELAY}
-        self._always = compute_connectivity(self._members, self.dialable, self.earlier)
-        self._connected = {member: peer.since for member, peer in self.met.items() if peer.connected}
-        self._away = self.dialable - {self._own, *self._connected}
+        self.without_relay_support = {m for m, _ in versions} - {
+            m for m, text in versions if text not in VERSIONS_WITHOUT_RELAY
+        }
+        self._best_case_connectivity = compute_connectivity(
+            self._members, self.dialable, self.without_relay_support
+        )
+        self._connected = {member: peer.since for member, peer in self.seen_members.items() if peer.connected}
+        self._unreachable = self.dialable - {self._own_member, *self._connected}
 
     def find_relay(self, member: str) -> str:
         """The member through which this node reaches another one now; empty if there is none."""
-        peer = self.met.get(member)
+        peer = self.seen_members.get(member)
         return get_member_id(peer.relay) if peer is not None and peer.connected and peer.relay else ""
 
     def assess_connectivity(self) -> tuple[MemberConnectivity, list[str]]:
         """Who meets while the members that this node does not reach stay away, and the same in sentences."""
-        mesh = compute_connectivity(self._members - self._away, self.dialable, self.earlier)
-        lines = [self._explain_disconnected_members()] if self._always.apart else []
-        if mesh.apart != self._always.apart:
+        mesh = compute_connectivity(
+            self._members - self._unreachable, self.dialable, self.without_relay_support
+        )
+        lines = (
+            [self._explain_disconnected_members()] if self._best_case_connectivity.unreachable_pairs else []
+        )
+        if mesh.unreachable_pairs != self._best_case_connectivity.unreachable_pairs:
             lines.append(
-                f"{mesh.describe_unreachable_pairs()} without {join_member_names(self._away)},"
+                f"{mesh.describe_unreachable_pairs()} without {join_member_names(self._unreachable)},"
                 " which this node cannot reach"
             )
         if mesh.depends_on not in self.published:
-            mesh = MemberConnectivity(mesh.apart)
+            mesh = MemberConnectivity(mesh.unreachable_pairs)
         elif self._connected:
             lines.append(
                 f"every decision depends on {mesh.depends_on}, because the other members can connect only"
                 " through it"
             )
-        named = {member for pair in mesh.apart if self._own in pair for member in pair}
-        missing = self._members - self.dialable - self._connected.keys() - named - {self._own}
-        if missing and self._own not in self.dialable and self._connected:
+        already_reported = {
+            member for pair in mesh.unreachable_pairs if self._own_member in pair for member in pair
+        }
+        missing = (
+            self._members - self.dialable - self._connected.keys() - already_reported - {self._own_member}
+        )
+        if missing and self._own_member not in self.dialable and self._connected:
             lines.append(
                 f"no relay connects this node to {join_member_names(missing)}. The remote node is down, cannot reach a"
                 " relay, or runs a version of Comity without relay support"
@@ -97,14 +111,14 @@ class ConnectionView:
             " through a relay. If this persists, check its firewall"
             for member in sorted(blocked)
         ]
-        if len(self._members) > 1 and not self.met and self.published:
+        if len(self._members) > 1 and not self.seen_members and self.published:
             if not find_dialable_members(self.addresses):
                 lines.append(
                     "all addresses are loopback addresses. To connect members on other machines, one member"
-                    f" must run `{ADD_ADDRESS}`"
+                    f" must run `{ADD_ADDRESS_COMMAND}`"
                 )
-            elif self.published == {self._own}:
-                own = ", ".join(self.addresses[self._own])
+            elif self.published == {self._own_member}:
+                own = ", ".join(self.addresses[self._own_member])
                 lines.append(
                     "no member has connected to this node yet. If their nodes are running, check that they"
                     f" can reach {own}"
@@ -117,37 +131,49 @@ class ConnectionView:
         A node votes after it has read the records of a quorum, so it has to meet that many members.
         """
         core, count = self._core, len(self._members)
-        epoch = core.holdings.epoch
+        epoch = core.record_set.epoch
         rule = (
             f"A node votes only after it has connected to a quorum of {epoch.quorum} members, including"
             " itself"
         )
-        missed = Counter(member for pair in self._always.apart for member in pair)
-        if lonely := [member for member in missed if count - missed[member] < epoch.quorum]:
-            moved = (
-                record.header.at for record in core.holdings.list_by_type(Address) if record.member in lonely
+        unreachable_counts = Counter(
+            member for pair in self._best_case_connectivity.unreachable_pairs for member in pair
+        )
+        if isolated := [
+            member for member in unreachable_counts if count - unreachable_counts[member] < epoch.quorum
+        ]:
+            address_change_times = (
+                record.header.at
+                for record in core.record_set.list_by_type(Address)
+                if record.member in isolated
             )
-            since = max([epoch.body.started, *moved])
-            if count - sum(not self._has_voted(member, since) for member in lonely) < epoch.quorum:
+            since = max([epoch.body.started, *address_change_times])
+            if count - sum(not self._has_voted(member, since) for member in isolated) < epoch.quorum:
                 return f"{self._explain_disconnected_members()}. {rule}"
-        asked, starting = self._find_members_still_starting()
+        requested_at, starting = self._find_members_still_starting()
         connected = 1 + len(self._connected)
         if connected - len(starting) < epoch.quorum <= connected:
             return (
                 f"despite being connected, {join_member_names(starting)} did not vote on the request from"
-                f" {format_utc_timestamp(asked)}. {rule}. Run `comity node status` on those nodes to see which members"
+                f" {format_utc_timestamp(requested_at)}. {rule}."
+                " Run `comity node status` on those nodes to see which members"
                 " they cannot reach"
             )
         return ""
 
     def _explain_disconnected_members(self) -> str:
         reason = (
-            f"{self._always.describe_unreachable_pairs()}, because this node has no working address for them"
+            f"{self._best_case_connectivity.describe_unreachable_pairs()},"
+            " because this node has no working address for them"
         )
         if not self.dialable:
-            return f"{reason}. One member must stop its node and run `{ADD_ADDRESS}`"
-        apart = set[str]().union(*self._always.apart)
-        needed = self.dialable if self.dialable <= self.earlier else apart & self.earlier
+            return f"{reason}. One member must stop its node and run `{ADD_ADDRESS_COMMAND}`"
+        disconnected = set[str]().union(*self._best_case_connectivity.unreachable_pairs)
+        needed = (
+            self.dialable
+            if self.dialable <= self.without_relay_support
+            else disconnected & self.without_relay_support
+        )
         return (
             f"{reason}, and the version of Comity at {join_member_names(needed)} does not support relays. Upgrade it to"
             " this version, or give an address to every member except one"
@@ -161,14 +187,16 @@ class ConnectionView:
 
     def _find_members_still_starting(self) -> tuple[int, list[str]]:
         """The time of the newest held request, and the members that were connected long before it and not ready."""
-        held = (
-            tracked for tracked in self._core.requester.list_active_intents() if tracked.standing == "held"
-        )
-        newest = max(held, key=lambda tracked: tracked.asked_at, default=None)
+        held = (tracked for tracked in self._core.requester.list_active_intents() if tracked.status == "held")
+        newest = max(held, key=lambda tracked: tracked.requested_at, default=None)
         if newest is None:
             return 0, []
-        asked = int(newest.asked_at)
-        ready = (member for member, since in self._connected.items() if since + CATCHING_UP_S < asked)
-        return asked, [
-            m for m in ready if newest.declined.get(m) == "starting" and not self._has_voted(m, asked)
+        requested_at = int(newest.requested_at)
+        long_connected = (
+            member for member, since in self._connected.items() if since + CATCHING_UP_S < requested_at
+        )
+        return requested_at, [
+            m
+            for m in long_connected
+            if newest.declined.get(m) == "starting" and not self._has_voted(m, requested_at)
         ]

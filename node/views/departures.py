@@ -29,7 +29,7 @@ def assess_member_departure(core: CoalitionCore, member: str) -> DepartureImpact
     Raises:
         Refused: it is no member.
     """
-    epoch, coalition = core.holdings.epoch, core.coalition
+    epoch, coalition = core.record_set.epoch, core.coalition
     if member not in epoch.members:
         raise RequestRefusedError(
             "not_found",
@@ -41,20 +41,24 @@ def assess_member_departure(core: CoalitionCore, member: str) -> DepartureImpact
     written = {
         name for namespace in namespaces for name in iter_domain_assets(core.store, namespace, coalition)
     }
-    own = core.identity.member
+    own_member = core.identity.member
     # A member that leaves has a say over data of the others. If another member leaves, this organization's data count.
-    concerned = [writer for writer in epoch.members.values() if (writer.id == own) is not (member == own)]
-    kept = [
+    affected_writers = [
+        writer for writer in epoch.members.values() if (writer.id == own_member) is not (member == own_member)
+    ]
+    affected_heads = [
         head
-        for writer in concerned
+        for writer in affected_writers
         for namespace in writer.namespaces
         for heads in iter_heads_by_asset(core.store, namespace, coalition)
         for head in heads
     ]
     owned = {
-        r.id for r in _iter_stored_records(core, (head.actuation for head in kept)) if _is_owner(member, r)
+        r.id
+        for r in _iter_stored_records(core, (head.actuation for head in affected_heads))
+        if _is_owner(member, r)
     }
-    shared = sorted({head.asset for head in kept if head.actuation in owned})
+    shared = sorted({head.asset for head in affected_heads if head.actuation in owned})
     return {
         "member": member,
         "assets": len(written),
@@ -75,9 +79,9 @@ def assess_member_departure(core: CoalitionCore, member: str) -> DepartureImpact
 
 def _iter_stored_records(core: CoalitionCore, ids: Iterable[bytes]) -> Iterator[SignedRecord]:
     """The records with these ids that are held, a few at a time."""
-    wanted = iter(ids)
-    while portion := list(islice(wanted, QUERY_ROWS_MAX)):
-        yield from core.store.get(portion)
+    remaining_ids = iter(ids)
+    while batch := list(islice(remaining_ids, QUERY_ROWS_MAX)):
+        yield from core.store.get(batch)
 
 
 def _is_owner(member: str, version: SignedRecord) -> bool:

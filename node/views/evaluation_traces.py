@@ -37,7 +37,7 @@ from comity.attestation.evaluation.lineage import PermitCheckCache, verify_input
 from comity.attestation.evaluation.owners import find_applicable_transitions
 from comity.attestation.state_machines.supporting_records import get_authority_chain
 from comity.attestation.state_machines.voter import build_vote_body
-from comity.node.client.json_values import plain_term, to_json_value
+from comity.node.client.json_values import reason_to_json, to_json_value
 from comity.node.client.problems import RequestRefusedError, build_not_found_error
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.code_reviews import build_statement_summary
@@ -92,7 +92,7 @@ if TYPE_CHECKING:
 
 VoteRecord: TypeAlias = VerifiedRecord[Vote]
 
-MISSING_NAMED_MAX: Final = 64
+MISSING_LISTED_MAX: Final = 64
 """The number of missing records that an answer names, and that are fetched at once."""
 
 
@@ -109,35 +109,35 @@ class VotingRound:
     intent: bytes
     decision: bytes | None
     groups: tuple[tuple[bytes, ...], ...]
-    lost: tuple[bytes, ...] = ()
+    missing_votes: tuple[bytes, ...] = ()
 
 
-def find_voting_round(core: CoalitionCore, named: bytes) -> VotingRound:
+def find_voting_round(core: CoalitionCore, target_id: bytes) -> VotingRound:
     """The votes of a decision, or of an intent's newest decision or ask; or one vote.
 
     Raises:
         Refused: `not_found`.
     """
-    record = core.holdings.get(named)
+    record = core.record_set.get(target_id)
     decision = find_latest_decision(core, record) if has_body_type(record, Intent) else record
     if is_decision(decision):
         body = decision.body
-        lost = tuple(i for i in body.votes if core.holdings.get(i, Vote) is None)
-        votes = core.holdings.get_all(body.votes, Vote)
-        return VotingRound(body.intent, decision.id, _group_votes(votes), lost)
+        missing_votes = tuple(i for i in body.votes if core.record_set.get(i, Vote) is None)
+        votes = core.record_set.get_all(body.votes, Vote)
+        return VotingRound(body.intent, decision.id, _group_votes(votes), missing_votes)
     if has_body_type(record, Vote):
         return VotingRound(record.body.intent, None, ((record.id,),))
     if has_body_type(record, Intent):
-        votes = filter_by_body_type(Vote, core.holdings.list_by_subject(named))
+        votes = filter_by_body_type(Vote, core.record_set.list_by_subject(target_id))
         newest = max((vote.body.t for vote in votes), default=0)
         groups = _group_votes(vote for vote in votes if vote.body.t == newest)
         if groups:
-            return VotingRound(named, None, groups)
+            return VotingRound(target_id, None, groups)
     raise build_not_found_error(
-        named,
+        target_id,
         record.header.kind if record is not None and not has_body_type(record, Intent) else "",
         "a decision, an intent, or a vote",
-        f"This node has no decision or vote for the ID {named.hex()[:16]}.",
+        f"This node has no decision or vote for the ID {target_id.hex()[:16]}.",
         "To see what is available, run `comity decision list` or `comity intent list`.",
     )
 
@@ -149,41 +149,43 @@ def _group_votes(votes: Iterable[VoteRecord]) -> tuple[tuple[bytes, ...], ...]:
     return tuple(tuple(group) for group in groups.values())
 
 
-def list_records_to_fetch(core: CoalitionCore, named: bytes) -> tuple[bytes, ...]:
+def list_records_to_fetch(core: CoalitionCore, target_id: bytes) -> tuple[bytes, ...]:
     """The records to fetch before the working can be shown. Records that were erased here are not fetched again."""
-    if core.holdings.get(named) is None:
-        wanted: set[bytes] = {named}
+    if core.record_set.get(target_id) is None:
+        missing_ids: set[bytes] = {target_id}
     else:
         try:
-            voting = find_voting_round(core, named)
+            voting_round = find_voting_round(core, target_id)
         except RequestRefusedError:
             return ()
-        wanted = set(voting.lost)
-        for group in voting.groups:
-            vote = core.holdings.get(group[0], Vote)
-            wanted |= set(find_missing_vote_dependencies(core, vote)) if vote is not None else set()
-    return tuple(sorted(i for i in wanted if not core.store.find_existing_ids([i])))[:MISSING_NAMED_MAX]
+        missing_ids = set(voting_round.missing_votes)
+        for group in voting_round.groups:
+            vote = core.record_set.get(group[0], Vote)
+            missing_ids |= set(find_missing_vote_dependencies(core, vote)) if vote is not None else set()
+    return tuple(sorted(i for i in missing_ids if not core.store.find_existing_ids([i])))[:MISSING_LISTED_MAX]
 
 
 def find_missing_vote_dependencies(core: CoalitionCore, vote: VoteRecord) -> tuple[bytes, ...]:
     """The ids of missing records that a vote rests on."""
-    ask = core.holdings.get(vote.body.ask, VoteRequest)
-    if ask is None:
+    vote_request = core.record_set.get(vote.body.ask, VoteRequest)
+    if vote_request is None:
         return (vote.body.ask,)
-    intent = core.holdings.get(vote.body.intent, Intent)
-    _, lacking = collect_request_dependencies(ask.body, intent, core.holdings.get)
-    named = (vote.body.intent, *vote.body.adverse)
-    return tuple(dict.fromkeys((*(i for i in named if core.holdings.get(i) is None), *lacking)))
+    intent = core.record_set.get(vote.body.intent, Intent)
+    _, missing_dependencies = collect_request_dependencies(vote_request.body, intent, core.record_set.get)
+    referenced_ids = (vote.body.intent, *vote.body.adverse)
+    return tuple(
+        dict.fromkeys((*(i for i in referenced_ids if core.record_set.get(i) is None), *missing_dependencies))
+    )
 
 
 # One working
 
 
 def build_evaluation_trace(core: CoalitionCore, votes: tuple[bytes, ...]) -> VoteTrace:
-    """The working of one group of a `Round`: judged again, and compared with each vote."""
-    signed = core.holdings.get_all(votes, Vote)
+    """The working of one group of a `VotingRound`: judged again, and compared with each vote."""
+    signed = core.record_set.get_all(votes, Vote)
     first = signed[0]
-    shown: VoteTrace = {
+    trace: VoteTrace = {
         "ask": first.body.ask.hex(),
         "t": first.body.t,
         "computed": False,
@@ -193,27 +195,27 @@ def build_evaluation_trace(core: CoalitionCore, votes: tuple[bytes, ...]) -> Vot
     }
     missing = find_missing_vote_dependencies(core, first)
     if missing:
-        shown["missing"] = [_describe_missing_record(core, i) for i in missing[:MISSING_NAMED_MAX]]
-        shown["problem"] = {
+        trace["missing"] = [_describe_missing_record(core, i) for i in missing[:MISSING_LISTED_MAX]]
+        trace["problem"] = {
             "code": "records_missing",
             "message": (f"required records are missing ({len(missing)})"),
         }
-        return shown
-    case = rebuild_evaluation_context(core, first)
-    if case is None:
-        shown["problem"] = {
+        return trace
+    context = rebuild_evaluation_context(core, first)
+    if context is None:
+        trace["problem"] = {
             "code": "governance_missing",
             "message": "the vote's epoch, or its taxonomy or policies, is missing",
         }
-        return shown
-    judged = evaluate_vote_request(case)
-    if isinstance(judged, EvaluationFault):
-        shown["problem"] = {"code": judged.code, "message": judged.detail}
-        return shown
-    shown["votes"] = [
-        _build_vote_comparison(vote, list_differing_vote_fields(case, judged, vote)) for vote in signed
+        return trace
+    evaluation = evaluate_vote_request(context)
+    if isinstance(evaluation, EvaluationFault):
+        trace["problem"] = {"code": evaluation.code, "message": evaluation.detail}
+        return trace
+    trace["votes"] = [
+        _build_vote_comparison(vote, list_differing_vote_fields(context, evaluation, vote)) for vote in signed
     ]
-    return {**shown, "computed": True, **_build_trace_details(core, case, judged)}
+    return {**trace, "computed": True, **_build_trace_details(core, context, evaluation)}
 
 
 def _describe_missing_record(core: CoalitionCore, record_id: bytes) -> MissingRecord:
@@ -223,60 +225,83 @@ def _describe_missing_record(core: CoalitionCore, record_id: bytes) -> MissingRe
     }
 
 
-def _build_vote_comparison(vote: VoteRecord, differs: tuple[str, ...] | None) -> VoteComparison:
+def _build_vote_comparison(vote: VoteRecord, differing_fields: tuple[str, ...] | None) -> VoteComparison:
     """A vote, and whether it equals the computed one to the byte; None if none could be computed."""
     return {
         "vote": vote.id.hex(),
         "member": vote.member,
         "engine": vote.body.engine.hex(),
         "working": vote.body.working.hex(),
-        "equal": None if differs is None else not differs,
-        "differs": list(differs or ()),
+        "equal": None if differing_fields is None else not differing_fields,
+        "differs": list(differing_fields or ()),
     }
 
 
 def rebuild_evaluation_context(core: CoalitionCore, vote: VoteRecord) -> EvaluationContext | None:
     """The case that a vote judged, under the epoch of that time."""
-    epoch = core.holdings.epochs.get(vote.body.epoch)
-    governance = core.holdings.compile_governance(epoch) if epoch is not None else None
-    ask = core.holdings.get(vote.body.ask, VoteRequest)
-    if governance is None or ask is None:
+    epoch = core.record_set.epochs.get(vote.body.epoch)
+    governance = core.record_set.compile_governance(epoch) if epoch is not None else None
+    vote_request = core.record_set.get(vote.body.ask, VoteRequest)
+    if governance is None or vote_request is None:
         return None
-    held, _ = collect_request_dependencies(ask.body, core.holdings.get(vote.body.intent), core.holdings.get)
-    named = (vote.body.intent, ask.id, *vote.body.adverse)
-    held |= {i: record for i in named if (record := core.holdings.get(i)) is not None}
-    for record in tuple(held.values()):
-        if record.authority is not None:
-            for above in get_authority_chain(core.holdings, record.authority):
-                held.setdefault(above.id, above)
-    return build_vote_context(vote, held, governance)
-
-
-def _build_trace_details(core: CoalitionCore, case: EvaluationContext, judged: Evaluation) -> ComputedTrace:
-    adverse = evaluate_adverse_records(
-        case.candidates, case.intent, case.ask, case.relied, case.known, case.build_reporting_rights()
+    records, _ = collect_request_dependencies(
+        vote_request.body, core.record_set.get(vote.body.intent), core.record_set.get
     )
-    counted = {i: r for i, r in {**case.relied, **adverse.added}.items() if i not in adverse.struck}
+    referenced_ids = (vote.body.intent, vote_request.id, *vote.body.adverse)
+    records |= {i: record for i in referenced_ids if (record := core.record_set.get(i)) is not None}
+    for record in tuple(records.values()):
+        if record.authority is not None:
+            for authority_record in get_authority_chain(core.record_set, record.authority):
+                records.setdefault(authority_record.id, authority_record)
+    return build_vote_context(vote, records, governance)
+
+
+def _build_trace_details(
+    core: CoalitionCore, context: EvaluationContext, evaluation: Evaluation
+) -> ComputedTrace:
+    adverse = evaluate_adverse_records(
+        context.candidates,
+        context.intent,
+        context.vote_request,
+        context.dependency_records,
+        context.known,
+        context.build_reporting_rights(),
+    )
+    valid_records = {
+        i: r
+        for i, r in {**context.dependency_records, **adverse.replacements}.items()
+        if i not in adverse.voided
+    }
     # The same case without adverse records.
-    alone = evaluate_vote_request(replace(case, candidates=())) if adverse.has_effect() else judged
+    baseline = evaluate_vote_request(replace(context, candidates=())) if adverse.has_effect() else evaluation
     # The body of the vote. It shortens the judgement if that is too long for a vote.
-    body = build_vote_body(case, judged)
-    without = alone.working.classes if isinstance(alone, Evaluation) else judged.working.classes
+    body = build_vote_body(context, evaluation)
+    baseline_traces = baseline.trace.classes if isinstance(baseline, Evaluation) else evaluation.trace.classes
     return {
-        "epoch": case.governance.epoch.number,
-        "engine": case.governance.engine.hex(),
+        "epoch": context.governance.epoch.number,
+        "engine": context.governance.engine.hex(),
         "digest": body.working.hex(),
-        "relied": len(case.relied),
-        "authority": _build_authority_section(case, counted, adverse),
-        "evidence": _build_evidence_section(case, counted),
-        "approvals": _build_approvals_section(case, counted),
-        "adverse": _build_adverse_section(case, adverse),
+        "relied": len(context.dependency_records),
+        "authority": _build_authority_section(context, valid_records, adverse),
+        "evidence": _build_evidence_section(context, valid_records),
+        "approvals": _build_approvals_section(context, valid_records),
+        "adverse": _build_adverse_section(context, adverse),
         "classes": [
             _describe_partition_group(
-                core, case, counted, group, voted.outcome, working, before if adverse.has_effect() else None
+                core,
+                context,
+                valid_records,
+                group,
+                voted.outcome,
+                group_trace,
+                trace_without_adverse if adverse.has_effect() else None,
             )
-            for group, voted, working, before in zip(
-                case.intent.body.classes, body.judgements, judged.working.classes, without, strict=True
+            for group, voted, group_trace, trace_without_adverse in zip(
+                context.intent.body.classes,
+                body.judgements,
+                evaluation.trace.classes,
+                baseline_traces,
+                strict=True,
             )
         ],
     }
@@ -286,27 +311,35 @@ def _build_trace_details(core: CoalitionCore, case: EvaluationContext, judged: E
 
 
 def _build_authority_section(
-    case: EvaluationContext, counted: Mapping[bytes, AnyRecord], adverse: AdverseEffects
+    context: EvaluationContext, valid_records: Mapping[bytes, AnyRecord], adverse: AdverseEffects
 ) -> TraceAuthority:
-    governance, t = case.governance, case.ask.body.t
+    governance, t = context.governance, context.vote_request.body.t
     chain = verify_credential_chain(
-        case.intent.body.credential, counted, governance.epoch, governance.taxonomy, t
+        context.intent.body.credential, valid_records, governance.epoch, governance.taxonomy, t
     )
-    asked = find_launch_ticket(case.intent, chain, counted, t) if isinstance(chain, CredentialChain) else None
-    problem = chain if isinstance(chain, Finding) else asked if isinstance(asked, Finding) else None
+    ticket_result = (
+        find_launch_ticket(context.intent, chain, valid_records, t)
+        if isinstance(chain, CredentialChain)
+        else None
+    )
+    problem = (
+        chain if isinstance(chain, Finding) else ticket_result if isinstance(ticket_result, Finding) else None
+    )
     return {
-        "requester": case.intent.body.requester,
+        "requester": context.intent.body.requester,
         "credentials": [
-            _describe_credential_link(link, adverse.struck)
-            for link in collect_credential_links(case.intent.body.credential, case.relied.get)
+            _describe_credential_link(link, adverse.voided)
+            for link in collect_credential_links(
+                context.intent.body.credential, context.dependency_records.get
+            )
         ],
-        "ticket": _describe_ticket(asked) if isinstance(asked, VerifiedRecord) else None,
+        "ticket": _describe_ticket(ticket_result) if isinstance(ticket_result, VerifiedRecord) else None,
         "problem": _describe_finding(problem) if problem is not None else None,
     }
 
 
 def _describe_credential_link(
-    link: VerifiedRecord[Credential], struck: Mapping[bytes, str]
+    link: VerifiedRecord[Credential], invalidated: Mapping[bytes, str]
 ) -> CredentialLink:
     body = link.body
     return {
@@ -318,7 +351,7 @@ def _describe_credential_link(
         "assets": list(body.assets),
         "not_before": body.not_before,
         "not_after": body.not_after,
-        "struck": struck.get(link.id, ""),
+        "struck": invalidated.get(link.id, ""),
     }
 
 
@@ -326,11 +359,17 @@ def _describe_ticket(ticket: VerifiedRecord[LaunchTicket]) -> UsedTicket:
     return {"ticket": ticket.id.hex(), "member": ticket.member, "not_after": ticket.body.not_after}
 
 
-def _build_evidence_section(case: EvaluationContext, counted: Mapping[bytes, AnyRecord]) -> TraceEvidence:
-    appraisal, spliced = appraise_evidence(
-        case.intent, counted, case.governance.epoch, case.ask.body.t, case.governance.edition
+def _build_evidence_section(
+    context: EvaluationContext, valid_records: Mapping[bytes, AnyRecord]
+) -> TraceEvidence:
+    appraisal, evidence_problem = appraise_evidence(
+        context.intent,
+        valid_records,
+        context.governance.epoch,
+        context.vote_request.body.t,
+        context.governance.edition,
     )
-    attestations = filter_by_body_type(Attestation, map(counted.get, sorted(counted)))
+    attestations = filter_by_body_type(Attestation, map(valid_records.get, sorted(valid_records)))
     return {
         "attestations": [
             {"attestation": record.id.hex(), "member": record.member, "type": record.body.type}
@@ -341,29 +380,29 @@ def _build_evidence_section(case: EvaluationContext, counted: Mapping[bytes, Any
         "executables": appraisal.executables,
         "freshness": appraisal.freshness,
         "lines": list_appraisal_checks(appraisal),
-        "problem": _describe_finding(spliced) if spliced is not None else None,
+        "problem": _describe_finding(evidence_problem) if evidence_problem is not None else None,
     }
 
 
 def _build_approvals_section(
-    case: EvaluationContext, counted: Mapping[bytes, AnyRecord]
+    context: EvaluationContext, valid_records: Mapping[bytes, AnyRecord]
 ) -> list[TraceApproval]:
     """Every approval that the ask names, with its authority classes, or why it does not count."""
-    governance, t = case.governance, case.ask.body.t
+    governance, t = context.governance, context.vote_request.body.t
     chain = verify_credential_chain(
-        case.intent.body.credential, counted, governance.epoch, governance.taxonomy, t
+        context.intent.body.credential, valid_records, governance.epoch, governance.taxonomy, t
     )
     if isinstance(chain, Finding):
         return []
     approvals = {
-        i: r for i, r in counted.items() if has_body_type(r, Observation) and r.body.claim == "approval"
+        i: r for i, r in valid_records.items() if has_body_type(r, Observation) and r.body.claim == "approval"
     }
-    others = {i: r for i, r in counted.items() if i not in approvals}
+    others = {i: r for i, r in valid_records.items() if i not in approvals}
     rows: list[TraceApproval] = []
     for record_id in sorted(approvals):
-        alone: dict[bytes, AnyRecord] = {**others, record_id: approvals[record_id]}
+        with_one_approval: dict[bytes, AnyRecord] = {**others, record_id: approvals[record_id]}
         classes, notes = evaluate_approvals(
-            case.intent, chain, alone, governance.epoch, governance.taxonomy, t
+            context.intent, chain, with_one_approval, governance.epoch, governance.taxonomy, t
         )
         reasons = [str(note.cause.parameters.get("reason", "")) for note in notes]
         rows.append(
@@ -379,29 +418,29 @@ def _build_approvals_section(
     return rows
 
 
-def _build_adverse_section(case: EvaluationContext, adverse: AdverseEffects) -> TraceAdverseRecords:
-    held = {record.id: record for record in case.candidates}
+def _build_adverse_section(context: EvaluationContext, adverse: AdverseEffects) -> TraceAdverseRecords:
+    records = {record.id: record for record in context.candidates}
     return {
         "records": [
             {
                 "record": i.hex(),
-                "member": held[i].member,
-                "kind": held[i].header.kind,
-                "outcome": held[i].header.outcome or "",
-                "about": [subject.hex() for subject in held[i].header.subject],
+                "member": records[i].member,
+                "kind": records[i].header.kind,
+                "outcome": records[i].header.outcome or "",
+                "about": [subject.hex() for subject in records[i].header.subject],
             }
             for i in adverse.ids
         ],
-        "struck": [{"record": i.hex(), "because": adverse.struck[i]} for i in sorted(adverse.struck)],
+        "struck": [{"record": i.hex(), "because": adverse.voided[i]} for i in sorted(adverse.voided)],
         "more_than_named": adverse.overflows,
     }
 
 
 def _describe_finding(finding: Finding) -> EvaluationFinding:
     return {
-        **plain_term(convert_cause_to_reason(finding.cause)),
+        **reason_to_json(convert_cause_to_reason(finding.cause)),
         "mode": str(finding.mode),
-        "needs": [plain_term(convert_need_to_reason(need)) for need in finding.needs],
+        "needs": [reason_to_json(convert_need_to_reason(need)) for need in finding.needs],
     }
 
 
@@ -410,43 +449,44 @@ def _describe_finding(finding: Finding) -> EvaluationFinding:
 
 def _describe_partition_group(
     core: CoalitionCore,
-    case: EvaluationContext,
-    counted: Mapping[bytes, AnyRecord],
+    context: EvaluationContext,
+    valid_records: Mapping[bytes, AnyRecord],
     group: PartitionGroup,
     outcome: Outcome,
-    working: GroupTrace,
-    before: GroupTrace | None,
+    group_trace: GroupTrace,
+    trace_without_adverse: GroupTrace | None,
 ) -> EvaluatedAsset:
     """`before` is the working without adverse records, if there are any. The answer then has its weight."""
     compared: OutcomeWithoutAdverse = {}
-    if before is not None:
-        compared = {"without_adverse": _describe_outcome(before.judgement.outcome, group)}
+    if trace_without_adverse is not None:
+        compared = {"without_adverse": _describe_outcome(trace_without_adverse.judgement.outcome, group)}
     return {
         "asset": group.asset,
         "items": len(group.items),
         "outcome": _describe_outcome(outcome, group),
-        "weight": _describe_weight(before or working),
-        "weight_min": max((b.policy.weight_min for b in case.governance.bundles), default=0),
-        "input_checks": list(working.input_checks),
+        "weight": _describe_weight(trace_without_adverse or group_trace),
+        "weight_min": max((b.policy.weight_min for b in context.governance.policies), default=0),
+        "input_checks": list(group_trace.input_checks),
         "statements": [
             build_statement_summary(core, r)
-            for r in filter_by_body_type(Observation, map(counted.get, working.statements))
+            for r in filter_by_body_type(Observation, map(valid_records.get, group_trace.statements))
         ],
         "policies": [
-            _describe_applied_policy(core, case, counted, bundle, group) for bundle in working.bundles
+            _describe_applied_policy(core, context, valid_records, bundle, group)
+            for bundle in group_trace.bundles
         ],
-        "inputs": [_describe_input(case, counted, i) for i in sorted(group.collect_input_ids())],
-        "transitions": _list_applied_transitions(case, counted, group),
-        "live": list(working.judgement.live),
-        "state": to_json_value(working.judgement.state),
+        "inputs": [_describe_input(context, valid_records, i) for i in sorted(group.collect_input_ids())],
+        "transitions": _list_applied_transitions(context, valid_records, group),
+        "live": list(group_trace.judgement.live),
+        "state": to_json_value(group_trace.judgement.state),
         **compared,
     }
 
 
-def _describe_weight(working: GroupTrace) -> EvaluatedWeight:
+def _describe_weight(group_trace: GroupTrace) -> EvaluatedWeight:
     return {
-        "ppm": working.judgement.weight,
-        "terms": [{"code": code, "source": source, "ppm": ppm} for code, source, ppm in working.supports],
+        "ppm": group_trace.judgement.weight,
+        "terms": [{"code": code, "source": source, "ppm": ppm} for code, source, ppm in group_trace.supports],
     }
 
 
@@ -456,39 +496,41 @@ def _describe_outcome(outcome: Outcome, group: PartitionGroup) -> EvaluatedOutco
         "mode": str(outcome.mode),
         "items": len(items),
         "columns": list_columns_in_extent(outcome.extent, group.columns),
-        "causes": [plain_term(convert_cause_to_reason(cause)) for cause in outcome.causes],
-        "needs": [plain_term(convert_need_to_reason(need)) for need in outcome.needs],
-        "obligations": [plain_term(convert_obligation_to_reason(term)) for term in outcome.obligations],
+        "causes": [reason_to_json(convert_cause_to_reason(cause)) for cause in outcome.causes],
+        "needs": [reason_to_json(convert_need_to_reason(need)) for need in outcome.needs],
+        "obligations": [
+            reason_to_json(convert_obligation_to_reason(obligation)) for obligation in outcome.obligations
+        ],
     }
 
 
 def _describe_applied_policy(
     core: CoalitionCore,
-    case: EvaluationContext,
-    counted: Mapping[bytes, AnyRecord],
-    working: PolicyTrace,
+    context: EvaluationContext,
+    valid_records: Mapping[bytes, AnyRecord],
+    bundle_trace: PolicyTrace,
     group: PartitionGroup,
 ) -> AppliedPolicy:
-    owners = (r for r in counted.values() if r.header.kind == "owner_policy")
-    owner = next((r for r in owners if r.header.body.digest == working.bundle), None)
-    of_epoch = any(bundle.digest == working.bundle for bundle in case.governance.bundles)
-    record = core.holdings.find_by_body_digest("policy", working.bundle) if of_epoch else owner
+    owners = (r for r in valid_records.values() if r.header.kind == "owner_policy")
+    owner = next((r for r in owners if r.header.body.digest == bundle_trace.bundle), None)
+    is_epoch_policy = any(bundle.digest == bundle_trace.bundle for bundle in context.governance.policies)
+    record = core.record_set.find_by_body_digest("policy", bundle_trace.bundle) if is_epoch_policy else owner
     return {
-        **_describe_outcome(working.outcome, group),
-        "digest": working.bundle.hex(),
+        **_describe_outcome(bundle_trace.outcome, group),
+        "digest": bundle_trace.bundle.hex(),
         "name": record.header.name if record is not None else "",
-        "of": "epoch" if of_epoch else record.member if record is not None else "",
-        "rules": sorted({cause.rule for cause in working.outcome.causes if cause.rule}),
+        "of": "epoch" if is_epoch_policy else record.member if record is not None else "",
+        "rules": sorted({cause.rule for cause in bundle_trace.outcome.causes if cause.rule}),
     }
 
 
 def _list_applied_transitions(
-    case: EvaluationContext, counted: Mapping[bytes, AnyRecord], group: PartitionGroup
+    context: EvaluationContext, valid_records: Mapping[bytes, AnyRecord], group: PartitionGroup
 ) -> list[AppliedTransition]:
     """Statements by which owners release the output, or allow a lower trust tier for it."""
-    intent, t = case.intent, case.ask.body.t
+    intent, t = context.intent, context.vote_request.body.t
     transitions = find_applicable_transitions(
-        group.asset, intent.body.purpose, counted, case.governance.epoch, t
+        group.asset, intent.body.purpose, valid_records, context.governance.epoch, t
     )
     return [
         {
@@ -503,11 +545,11 @@ def _list_applied_transitions(
 
 
 def _describe_input(
-    case: EvaluationContext, counted: Mapping[bytes, AnyRecord], actuation_id: bytes
+    context: EvaluationContext, valid_records: Mapping[bytes, AnyRecord], actuation_id: bytes
 ) -> EvaluatedInput:
     """One input with its governance state, or why its lineage is not sound."""
     source = verify_input(
-        actuation_id, PermitCheckCache(counted), case.governance.epochs, case.governance.edition
+        actuation_id, PermitCheckCache(valid_records), context.governance.epochs, context.governance.edition
     )
     if isinstance(source, Finding):
         return {"actuation": actuation_id.hex(), "problem": _describe_finding(source)}

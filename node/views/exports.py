@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from comity.attestation.evaluation.evaluation_context import Governance
-from comity.attestation.evaluation.inherited_classes import EVERY, get_column_labels
+from comity.attestation.evaluation.inherited_classes import ALL_COLUMNS_KEY, get_column_labels
 from comity.attestation.policy.exports import ExportSettings, get_export_settings
 from comity.node.client.export_schemas import (
     ColumnState,
@@ -61,9 +61,9 @@ def list_exports(core: CoalitionCore) -> ExportsResponse:
     governance = require_governance(core)
     exports = list(_find_exports(core, governance))
     others = _list_own_assets(core).difference(export.asset for export in exports)
-    read = _collect_input_assets(core)
-    unread = dict(_iter_unread_personal_assets(core, governance, sorted(others - read)))
-    unclassified = dict(_iter_unclassified_assets(core, {export.asset for export in exports}, read))
+    input_assets = _collect_input_assets(core)
+    unread = dict(_iter_unread_personal_assets(core, governance, sorted(others - input_assets)))
+    unclassified = dict(_iter_unclassified_assets(core, {export.asset for export in exports}, input_assets))
     inactive = {export.asset for export in exports if _is_export_inactive(core, governance, export)}
     active = [export for export in exports if export.asset not in inactive]
     return ExportsResponse(active, unread, build_review_command(core), unclassified, sorted(inactive))
@@ -85,7 +85,7 @@ def _is_export_inactive(core: CoalitionCore, governance: Governance, export: Exp
 
 
 def _iter_unclassified_assets(
-    core: CoalitionCore, exports: set[str], read: set[str]
+    core: CoalitionCore, exports: set[str], input_assets: set[str]
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield the unclassified assets with their personal columns. `read` are the assets that records show as inputs."""
     if not has_closed_policy(core):
@@ -96,7 +96,7 @@ def _iter_unclassified_assets(
         if not _is_responsible_coalition(core, governance, asset) or not may_be_unclassified(core, asset):
             continue
         # Releases up to 0.5.0 did not track readers.
-        if note.reader == "unknown" and asset in read:
+        if note.reader == "unknown" and asset in input_assets:
             continue
         version = _get_latest_version(core, asset)
         if (
@@ -117,14 +117,14 @@ def _find_exports(core: CoalitionCore, governance: Governance) -> Iterator[Expor
         asset: (at, note) for asset, (at, note) in load_all_returned_columns(core).items() if note.has_result
     }
     for asset in sorted({*notes, *_list_own_assets(core)}):
-        noted_at, note = notes.get(asset, (0, None))
+        reported_at, note = notes.get(asset, (0, None))
         kind = _determine_export_kind(core, governance, asset, note.sign if note is not None else "")
         if kind is None:
             continue
         note = note or _read_columns_from_version(core, asset)
         columns = list(_iter_export_columns(core, governance, note, kind))
         sign = explain_export_indicator(core, asset, note.sign)
-        yield ExportState(asset, kind, columns, noted_at, sign, note.own_writes, note.is_unseen)
+        yield ExportState(asset, kind, columns, reported_at, sign, note.own_writes, note.is_unseen)
 
 
 def _list_own_assets(core: CoalitionCore) -> set[str]:
@@ -154,7 +154,7 @@ def _is_responsible_coalition(core: CoalitionCore, governance: Governance, asset
 
 def _get_latest_version(core: CoalitionCore, asset: str) -> VerifiedRecord[MaterializationRecord] | None:
     """The newest version of any partition."""
-    versions = core.holdings.get_all(
+    versions = core.record_set.get_all(
         [head.actuation for head in list_effective_heads(core, asset)[-1:]], MaterializationRecord
     )
     return next(iter(versions), None)
@@ -166,7 +166,10 @@ def _read_columns_from_version(core: CoalitionCore, asset: str) -> ReturnedColum
     if version is None:
         return ReturnedColumns(asset, [])
     inputs = sorted(
-        {read.body.asset for read in core.holdings.get_all(version.body.inputs, MaterializationRecord)}
+        {
+            input_version.body.asset
+            for input_version in core.record_set.get_all(version.body.inputs, MaterializationRecord)
+        }
     )
     return ReturnedColumns(
         asset, list(map(unescape_column_name, version.body.content.columns)), inputs=inputs
@@ -175,16 +178,16 @@ def _read_columns_from_version(core: CoalitionCore, asset: str) -> ReturnedColum
 
 def _load_input_table(core: CoalitionCore, asset: str) -> _InputTable | None:
     """An input as the first coalition has it that holds a version."""
-    for holder in (core, *core.coalitions.list_other_cores(core)):
-        if (version := _get_latest_version(holder, asset)) is None:
+    for coalition_core in (core, *core.coalitions.list_other_cores(core)):
+        if (version := _get_latest_version(coalition_core, asset)) is None:
             continue
-        classed = compute_column_classes(holder, version)
-        keys = {key for label, of_label in classed.items() if label[0] == PERSONAL for key in of_label}
+        classified = compute_column_classes(coalition_core, version)
+        keys = {key for label, label_keys in classified.items() if label[0] == PERSONAL for key in label_keys}
         columns = {fold_case(name): unescape_column_name(name) for name in version.body.content.columns}
         personal = {
             fold_case(name)
             for name in version.body.content.columns
-            if keys & {EVERY, *compute_matching_keys(name)}
+            if keys & {ALL_COLUMNS_KEY, *compute_matching_keys(name)}
         }
         return _InputTable(format_local_asset_name(core, asset), columns, personal)
     return None
@@ -196,19 +199,19 @@ def _iter_export_columns(
     inputs = [table for asset in note.inputs if (table := _load_input_table(core, asset)) is not None]
     lines = [get_export_settings(export) for export in governance.list_exports(note.asset)]
     shapes = {shape.name: shape for shape in note.shapes}
-    named = get_column_labels(governance, (), map(escape_column_name, note.columns), note.asset)
+    labels = get_column_labels(governance, (), map(escape_column_name, note.columns), note.asset)
     for name in note.columns:
         spelled = escape_column_name(name)
         origins = [fold_case(escape_column_name(source)) for source in note.sources.get(name) or [name]]
         sources = [(table, origin) for table in inputs for origin in origins if origin in table.columns]
         is_personal = any(origin in table.personal for table, origin in sources)
-        is_personal |= any(label[0] == PERSONAL for label in named[spelled])
+        is_personal |= any(label[0] == PERSONAL for label in labels[spelled])
         is_personal |= name in note.personal
         state = _determine_column_state(lines, spelled, is_personal=is_personal)
         if kind == "any" and state == "undecided":
             state = "withheld"
-        words = [f"{table.name}.{table.columns[origin]}" for table, origin in sources]
-        yield ExportColumn(name, state, shapes.get(name), is_personal, words, name in note.personal)
+        source_names = [f"{table.name}.{table.columns[origin]}" for table, origin in sources]
+        yield ExportColumn(name, state, shapes.get(name), is_personal, source_names, name in note.personal)
 
 
 def _determine_column_state(
@@ -224,8 +227,8 @@ def _determine_column_state(
         return "replaced"
     if all(fold_case(column) in line.personal for line in lines):
         return "kept_personal"
-    is_stopped = is_personal and not all(line.allows_classified_column(column, classes) for line in lines)
-    return "undecided" if is_stopped else "kept"
+    is_blocked = is_personal and not all(line.allows_classified_column(column, classes) for line in lines)
+    return "undecided" if is_blocked else "kept"
 
 
 def _iter_unread_personal_assets(
@@ -242,7 +245,7 @@ def _iter_unread_personal_assets(
 
 def _collect_input_assets(core: CoalitionCore) -> set[str]:
     """The inputs of the newest own versions and of the noted exports, in all coalitions."""
-    read = {asset for _, note in load_all_returned_columns(core).values() for asset in note.inputs}
+    input_assets = {asset for _, note in load_all_returned_columns(core).values() for asset in note.inputs}
     for coalition in core.coalitions.list_active_cores():
         versions = (
             version
@@ -250,7 +253,7 @@ def _collect_input_assets(core: CoalitionCore) -> set[str]:
             if (version := _get_latest_version(coalition, asset))
         )
         inputs = {input_id for version in versions for input_id in version.body.inputs}
-        read.update(
-            version.body.asset for version in coalition.holdings.get_all(inputs, MaterializationRecord)
+        input_assets.update(
+            version.body.asset for version in coalition.record_set.get_all(inputs, MaterializationRecord)
         )
-    return read
+    return input_assets

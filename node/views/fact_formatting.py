@@ -10,20 +10,20 @@ from typing import Any, Final
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.serialization.name_escaping import AssetName, unescape_column_name
 
-NAMED_MAX: Final = 12
+NAMES_MAX: Final = 12
 """Names in a row: about two lines on a screen."""
 ASSETS_MAX: Final = 3
 """Assets that are named in a row, or described one by one. More of them are described together."""
 LINES_MAX: Final = 20
 """Lines of one fact, so that the buttons stay near."""
-_MARK: Final = "\0"
+_NAME_DELIMITER: Final = "\0"
 
 
 def mark_name(text: str) -> str:
-    return _MARK + text.replace(_MARK, r"\x00") + _MARK
+    return _NAME_DELIMITER + text.replace(_NAME_DELIMITER, r"\x00") + _NAME_DELIMITER
 
 
-def join_items(items: Iterable[str], most: int = NAMED_MAX) -> str:
+def join_items(items: Iterable[str], most: int = NAMES_MAX) -> str:
     """Things in a row, each once: `a, b, and c`, or the first ones and the number of the others."""
     shown = list(dict.fromkeys(filter(None, items)))
     if len(shown) > most + 1:
@@ -32,8 +32,8 @@ def join_items(items: Iterable[str], most: int = NAMED_MAX) -> str:
     return last_separator.join(filter(None, (", ".join(shown[:-1]), *shown[-1:])))
 
 
-def format_columns(spelled: Iterable[str]) -> str:
-    return join_items(mark_name(unescape_column_name(column)) for column in spelled)
+def format_columns(column_names: Iterable[str]) -> str:
+    return join_items(mark_name(unescape_column_name(column)) for column in column_names)
 
 
 def format_assets(ids: Iterable[str]) -> str:
@@ -51,13 +51,14 @@ def format_subject(spiffe: str) -> str:
 
 def merge_asset_lines(asset_lines: Sequence[tuple[str, Iterable[str]]]) -> list[str]:
     """The lines about some assets, each once. A line names its assets, unless it holds for all."""
-    of_line: Mapping[str, dict[str, None]] = defaultdict(dict)
+    assets_by_line: Mapping[str, dict[str, None]] = defaultdict(dict)
     for asset, lines in asset_lines:
         for line in lines:
-            of_line[line][asset] = None
+            assets_by_line[line][asset] = None
     total = len({asset for asset, _ in asset_lines})
     return [
-        line if len(some) == total else f"For {format_assets(some)}: {line}" for line, some in of_line.items()
+        line if len(line_assets) == total else f"For {format_assets(line_assets)}: {line}"
+        for line, line_assets in assets_by_line.items()
     ]
 
 
@@ -65,4 +66,6 @@ def to_api_segments(lines: Sequence[str]) -> list[list[Any]]:
     """Lines as the API has them: lists of Comity's words, and of objects with a `name`."""
     if len(lines) > LINES_MAX + 1:
         lines = [*lines[:LINES_MAX], f"{len(lines) - LINES_MAX} more lines are not shown."]
-    return [[{"name": p} if n % 2 else p for n, p in enumerate(line.split(_MARK))] for line in lines]
+    return [
+        [{"name": p} if n % 2 else p for n, p in enumerate(line.split(_NAME_DELIMITER))] for line in lines
+    ]

@@ -23,28 +23,28 @@ PAGE_INPUTS: Final = 2_000
 
 def list_indexed_versions_page(core: CoalitionCore, asset: str, after: int) -> IndexedPage:
     """The versions with an index that were filed after a place, of one asset or of all."""
-    wanted, inputs = resolve_asset_id(core, asset) if asset else "", 0
+    asset_filter, inputs = resolve_asset_id(core, asset) if asset else "", 0
     versions: list[IndexedVersion] = []
     rows = core.store.list_versions_with_subjects(core.coalition, after, PAGE_RECORDS)
     for row in rows:
         version = (
-            core.holdings.get(row.id, MaterializationRecord) if row.member == core.identity.member else None
+            core.record_set.get(row.id, MaterializationRecord) if row.member == core.identity.member else None
         )
-        if version is not None and wanted in ("", version.body.asset):
+        if version is not None and asset_filter in ("", version.body.asset):
             versions.append(_describe_indexed_version(core, version))
             inputs += len(versions[-1]["inputs"])
         if inputs > PAGE_INPUTS:
-            return {"versions": versions, "next": row.place}
-    return {"versions": versions, "next": rows[-1].place if len(rows) == PAGE_RECORDS else 0}
+            return {"versions": versions, "next": row.row_number}
+    return {"versions": versions, "next": rows[-1].row_number if len(rows) == PAGE_RECORDS else 0}
 
 
 def _describe_indexed_version(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> IndexedVersion:
     body = version.body
-    asked = core.holdings.get(body.intent, Intent)
-    intent = asked.body if asked is not None else None
-    crossed = (
+    intent_record = core.record_set.get(body.intent, Intent)
+    intent = intent_record.body if intent_record is not None else None
+    cross_coalition_inputs = (
         core.coalitions.find_versions_in_slot(slot)[:1]
         for _, slot in iter_cross_coalition_inputs(core, version)
     )
@@ -59,10 +59,14 @@ def _describe_indexed_version(
         "permit": body.permit.hex(),
         "inputs": [
             *(
-                _build_version_reference(source, core.holdings.get(source, MaterializationRecord))
+                _build_version_reference(source, core.record_set.get(source, MaterializationRecord))
                 for source in body.inputs
             ),
-            *(_build_version_reference(source.id, source) for records in crossed for _, source in records),
+            *(
+                _build_version_reference(source.id, source)
+                for records in cross_coalition_inputs
+                for _, source in records
+            ),
         ],
         "index": (body.subjects or b"").hex(),
     }
@@ -84,7 +88,7 @@ def _build_version_reference(
 def _determine_version_state(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> Literal["current", "replaced", "rolled_back", "quarantined"]:
-    if outcomes := get_retraction_outcomes(core.holdings, version):
+    if outcomes := get_retraction_outcomes(core.record_set, version):
         return "rolled_back" if "rolled_back" in outcomes else "quarantined"
     heads = list_environment_heads(core, version.body.asset, version.body.partition, version.header.realm)
     return "current" if any(head.actuation == version.id for head in heads) else "replaced"

@@ -7,7 +7,7 @@ from typing import Any
 
 from comity.attestation.evaluation.evidence import EvidenceResult, appraise_evidence
 from comity.attestation.evidence.verdict import TIER_MAX
-from comity.attestation.state_machines.tracked_intent import UNDECIDED
+from comity.attestation.state_machines.tracked_intent import UNDECIDED_STATUSES
 from comity.attestation.state_machines.vote_request_records import gather_supporting_records
 from comity.node.client.json_values import to_json_value
 from comity.node.core.core import CoalitionCore
@@ -29,51 +29,59 @@ def describe_intent_evidence(core: CoalitionCore, intent: VerifiedRecord[Intent]
 
     If the epoch has publishers, it says whether their reference values name its code, and its packages.
     """
-    holdings, decision = core.holdings, find_latest_decision(core, intent)
+    record_set, decision = core.record_set, find_latest_decision(core, intent)
     tracked = core.requester.peek(intent.id)
-    is_decided = decision is not None and (tracked is None or tracked.standing not in UNDECIDED)
-    ask = holdings.get(decision.body.ask, VoteRequest) if is_decided and decision is not None else None
+    is_decided = decision is not None and (tracked is None or tracked.status not in UNDECIDED_STATUSES)
+    vote_request = (
+        record_set.get(decision.body.ask, VoteRequest) if is_decided and decision is not None else None
+    )
     governance = (
-        get_intent_governance(core, intent, decision) if ask is not None else holdings.get_governance()
+        get_intent_governance(core, intent, decision)
+        if vote_request is not None
+        else record_set.get_governance()
     )
-    named = (
-        (holdings.get(i) for i in ask.body.relied) if ask is not None else holdings.list_by_subject(intent.id)
+    candidates = (
+        (record_set.get(i) for i in vote_request.body.relied)
+        if vote_request is not None
+        else record_set.list_by_subject(intent.id)
     )
-    relied: dict[bytes, AnyRecord] = {record.id: record for record in named if record is not None}
-    attestations = [r for r in filter_by_body_type(Attestation, relied.values()) if r.member == intent.member]
+    dependencies: dict[bytes, AnyRecord] = {record.id: record for record in candidates if record is not None}
+    attestations = [
+        r for r in filter_by_body_type(Attestation, dependencies.values()) if r.member == intent.member
+    ]
     if not attestations or governance is None:
         return []
     newest = max(attestations, key=lambda attestation: attestation.header.at)
-    if ask is not None:
-        t = ask.body.t
+    if vote_request is not None:
+        t = vote_request.body.t
     else:
         # An intent that this node pursues is appraised as its next ask would be.
         t = core.clock.now() if tracked is not None else newest.header.at
-        relied = gather_supporting_records(intent, holdings, t, (newest,)).named
-    rating, _ = appraise_evidence(intent, relied, governance.epoch, t, governance.edition)
-    shown = {
+        dependencies = gather_supporting_records(intent, record_set, t, (newest,)).listed
+    appraisal, _ = appraise_evidence(intent, dependencies, governance.epoch, t, governance.edition)
+    details = {
         "type": newest.body.type,
         **to_json_value(newest.body.context),
-        "tier": rating.tier,
+        "tier": appraisal.tier,
         "publishers": list(governance.epoch.body.publishers),
-        "freshness": rating.freshness,
-        "lines": list_appraisal_checks(rating),
-        "machine": {"platform": rating.platform.hex(), "firmware": rating.firmware}
-        if rating.platform
+        "freshness": appraisal.freshness,
+        "lines": list_appraisal_checks(appraisal),
+        "machine": {"platform": appraisal.platform.hex(), "firmware": appraisal.firmware}
+        if appraisal.platform
         else None,
     }
-    return [shown | _match_reference_values(core, newest.body)]
+    return [details | _match_reference_values(core, newest.body)]
 
 
 def _match_reference_values(core: CoalitionCore, evidence: Attestation) -> dict[str, bool]:
-    publishers, now = core.holdings.epoch.body.publishers, core.clock.now()
-    known = [
+    publishers, now = core.record_set.epoch.body.publishers, core.clock.now()
+    reference_values = [
         record.body
-        for record in core.holdings.list_by_type(ReferenceValues)
+        for record in core.record_set.list_by_type(ReferenceValues)
         if record.member in publishers
         and not get_revocation_status(core, record)
         and (record.body.not_after == 0 or now < record.body.not_after)
     ]
-    code = any(evidence.context.code in values.code for values in known)
-    packages = any(evidence.context.distributions in values.distributions for values in known)
+    code = any(evidence.context.code in values.code for values in reference_values)
+    packages = any(evidence.context.distributions in values.distributions for values in reference_values)
     return {"code_recognised": code, "distributions_recognised": packages} if publishers else {}

@@ -7,7 +7,12 @@ from typing import TYPE_CHECKING, Final, Literal
 
 from comity.attestation.evaluation.claims import list_permitted_groups
 from comity.node.access_checks.authorization import find_start_blockers
-from comity.node.client.json_values import plain_term, plain_way, to_json_value, to_permitted_part
+from comity.node.client.json_values import (
+    execution_mode_to_json,
+    reason_to_json,
+    to_json_value,
+    to_permitted_part,
+)
 from comity.node.client.problems import RequestRefusedError, build_not_found_error
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.approvers import (
@@ -106,7 +111,7 @@ def build_intent_details(core: CoalitionCore, intent_id: bytes) -> IntentDetails
     Raises:
         Refused: `not_found`.
     """
-    record = core.holdings.get(intent_id)
+    record = core.record_set.get(intent_id)
     if not has_body_type(record, Intent):
         raise build_not_found_error(
             intent_id,
@@ -115,9 +120,9 @@ def build_intent_details(core: CoalitionCore, intent_id: bytes) -> IntentDetails
             f"Intent {intent_id.hex()[:16]} was not found on this node or on any connected member's node.",
             "To see this node's intents, run `comity intent list`.",
         )
-    known, pursued = _summarize_voting(core, record)
+    voting_details, requester_details = _summarize_voting(core, record)
     barriers = find_start_blockers(core, record)
-    shown: IntentDetails = {
+    details: IntentDetails = {
         **build_intent_summary(core, record),
         "open": is_intent_open(core, record),
         "stopped": "adverse_held" in barriers,
@@ -126,18 +131,18 @@ def build_intent_details(core: CoalitionCore, intent_id: bytes) -> IntentDetails
         "outdated": is_pending_with_stale_inputs(core, record),
         "body": to_json_value(record.body),
         "inputs": summarize_intent_inputs(core, record.body),
-        "data_classes": get_output_data_classes(core, record.body, core.holdings.get_governance()),
+        "data_classes": get_output_data_classes(core, record.body, core.record_set.get_governance()),
         "digest": record.header.body.digest.hex(),
         "evidence": describe_intent_evidence(core, record),
         "approvals": [
             build_approval_summary(core, approval, record) for approval in list_intent_approvals(core, record)
         ],
         "record": _encode_base64(record),
-        **known,
-        **pursued,  # type: ignore[typeddict-item]  # the route adds `statement`
+        **voting_details,
+        **requester_details,  # type: ignore[typeddict-item]  # the route adds `statement`
     }
-    _explain_unwanted_approvals(core, shown)
-    return shown
+    _explain_unwanted_approvals(core, details)
+    return details
 
 
 def _summarize_voting(
@@ -150,38 +155,40 @@ def _summarize_voting(
         return summarize_partner_intent(core, record), (
             {} if decision is None else {"outcome": get_decision_outcome(decision.body, record.body)}
         )
-    standing = build_step_response(core, record.id, restrictions=True)
-    needs = [plain_term(need) for need in standing.needs]
-    known: IntentVotesAndDeclines = {
-        "causes": annotate_causes_with_outcomes(core, standing.causes),
+    step_status = build_step_response(core, record.id, restrictions=True)
+    needs = [reason_to_json(need) for need in step_status.needs]
+    voting_details: IntentVotesAndDeclines = {
+        "causes": annotate_causes_with_outcomes(core, step_status.causes),
         "needs": needs,
-        "votes": standing.votes,
+        "votes": step_status.votes,
         "declined": list_declined_approvals(core, record, get_required_approval_classes(needs)),
         "permit": tracked.permit.id.hex() if tracked.permit is not None else "",
         "refusal": tracked.refusal.id.hex() if tracked.refusal is not None else "",
     }
-    return known, {
-        "outcome": standing.outcome,
-        "outputs": [to_permitted_part(output) for output in standing.outputs],
-        "expires": standing.expires,
-        "way": standing.way,
-        "ways": [plain_way(way) for way in standing.ways],
-        "way_reason": standing.way_reason,
-        "asks": tracked.asks,
+    return voting_details, {
+        "outcome": step_status.outcome,
+        "outputs": [to_permitted_part(output) for output in step_status.outputs],
+        "expires": step_status.expires,
+        "way": step_status.way,
+        "ways": [execution_mode_to_json(way) for way in step_status.ways],
+        "way_reason": step_status.way_reason,
+        "asks": tracked.request_count,
         "ask": tracked.ask.id.hex() if tracked.ask is not None else "",
     }
 
 
-def _explain_unwanted_approvals(core: CoalitionCore, shown: IntentDetails) -> None:
+def _explain_unwanted_approvals(core: CoalitionCore, details: IntentDetails) -> None:
     """Say for each valid approval that does not help whose approval is wanted instead."""
-    wanted = get_required_approval_classes(shown["needs"]) if shown["open"] else frozenset[str]()
-    for row in shown["approvals"]:
+    required_classes = (
+        get_required_approval_classes(details["needs"]) if details["open"] else frozenset[str]()
+    )
+    for row in details["approvals"]:
         if (
-            wanted
+            required_classes
             and row["state"] == "counts"
-            and not wanted & expand_authority_classes(core, row["classes"])
+            and not required_classes & expand_authority_classes(core, row["classes"])
         ):
-            listed = " or ".join(sorted(wanted))
+            listed = " or ".join(sorted(required_classes))
             row["why"] = (
                 f"the approval must come from the authority class {listed}, not {', '.join(row['classes'])}"
             )
@@ -191,7 +198,9 @@ def list_recent_decisions(core: CoalitionCore, most: int = LISTED_MAX) -> list[D
     """The newest permits and refusals that this node holds."""
     stored = list_recent_records(core, ("permit", "refusal"), most)
     return [
-        build_decision_summary(core, held) for f in stored if is_decision(held := core.holdings.get(f.id))
+        build_decision_summary(core, verified)
+        for f in stored
+        if is_decision(verified := core.record_set.get(f.id))
     ]
 
 
@@ -201,26 +210,28 @@ def get_decision_outcome(
     """The outcome of a decision: a permit for a part of the intent restricts."""
     if isinstance(decision, Refusal):
         return "refuse"
-    less = intent is not None and len(decision.claims) < len(intent.classes)
-    return "restrict" if less or any(claim.mode == "restrict" for claim in decision.claims) else "execute"
+    is_partial = intent is not None and len(decision.claims) < len(intent.classes)
+    return (
+        "restrict" if is_partial or any(claim.mode == "restrict" for claim in decision.claims) else "execute"
+    )
 
 
 def build_decision_summary(core: CoalitionCore, record: Decision) -> DecisionSummary:
     body = record.body
-    asked = core.holdings.get(body.intent, Intent)
+    intent_record = core.record_set.get(body.intent, Intent)
     return {
         "decision": record.id.hex(),
         "kind": record.header.kind,
-        "outcome": get_decision_outcome(body, asked.body if asked is not None else None),
+        "outcome": get_decision_outcome(body, intent_record.body if intent_record is not None else None),
         "member": record.member,
         "intent": body.intent.hex(),
         "t": body.t,
         "expires": body.expires if isinstance(body, Permit) else 0,
-        "assets": [group.asset for group in asked.body.classes] if asked is not None else [],
-        "slots": _list_requested_assets(asked.body) if asked is not None else [],
-        "requester": asked.body.requester if asked is not None else "",
-        "run": asked.body.run.run if asked is not None else "",
-        "step": asked.body.run.step if asked is not None else "",
+        "assets": [group.asset for group in intent_record.body.classes] if intent_record is not None else [],
+        "slots": _list_requested_assets(intent_record.body) if intent_record is not None else [],
+        "requester": intent_record.body.requester if intent_record is not None else "",
+        "run": intent_record.body.run.run if intent_record is not None else "",
+        "step": intent_record.body.run.step if intent_record is not None else "",
     }
 
 
@@ -230,7 +241,7 @@ def build_decision_details(core: CoalitionCore, decision_id: bytes) -> DecisionD
     Raises:
         Refused: `not_found`.
     """
-    record = core.holdings.get(decision_id)
+    record = core.record_set.get(decision_id)
     if has_body_type(record, Intent):
         record = find_latest_decision(core, record)
     if not is_decision(record):
@@ -243,14 +254,16 @@ def build_decision_details(core: CoalitionCore, decision_id: bytes) -> DecisionD
             " intent, add --trace.",
         )
     body = record.body
-    asked = core.holdings.get(body.intent, Intent)
-    votes = core.holdings.get_all(body.votes, Vote)
+    intent_record = core.record_set.get(body.intent, Intent)
+    votes = core.record_set.get_all(body.votes, Vote)
     votes.sort(key=lambda vote: vote.member)
     outputs: list[PermittedPart] = []
     governance: PermitGovernance = {}
-    if asked is not None and isinstance(body, Permit):
-        outputs = [to_permitted_part(output) for output in build_outputs_from_claims(asked.body, body.claims)]
-        permitted = list_permitted_groups(asked.body, body.claims)
+    if intent_record is not None and isinstance(body, Permit):
+        outputs = [
+            to_permitted_part(output) for output in build_outputs_from_claims(intent_record.body, body.claims)
+        ]
+        permitted = list_permitted_groups(intent_record.body, body.claims)
         governance = {
             "governance": [
                 {"asset": output.group.asset} | to_json_value(output.claim.state) for output in permitted
@@ -278,18 +291,19 @@ def _describe_vote(core: CoalitionCore, record: VerifiedRecord[Vote]) -> CastVot
         "adverse": [adverse.hex() for adverse in body.adverse],
         "classes": [
             {
-                "mode": str(judgement.outcome.mode),
-                "weight": judgement.weight,
-                "live": list(judgement.live),
+                "mode": str(evaluation.outcome.mode),
+                "weight": evaluation.weight,
+                "live": list(evaluation.live),
                 "causes": annotate_causes_with_outcomes(
-                    core, select_causes_to_display(core, judgement.outcome.causes, epoch=body.epoch)
+                    core, select_causes_to_display(core, evaluation.outcome.causes, epoch=body.epoch)
                 ),
-                "needs": [plain_term(convert_need_to_reason(need)) for need in judgement.outcome.needs],
+                "needs": [reason_to_json(convert_need_to_reason(need)) for need in evaluation.outcome.needs],
                 "obligations": [
-                    plain_term(convert_obligation_to_reason(term)) for term in judgement.outcome.obligations
+                    reason_to_json(convert_obligation_to_reason(obligation))
+                    for obligation in evaluation.outcome.obligations
                 ],
             }
-            for judgement in body.judgements
+            for evaluation in body.judgements
         ],
     }
 

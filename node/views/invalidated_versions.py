@@ -17,10 +17,10 @@ from comity.attestation.state_machines.invalidation import (
     is_version_out_of_date,
 )
 from comity.node.access_checks.authorization import find_read_blockers
-from comity.node.client.json_values import plain_term
+from comity.node.client.json_values import reason_to_json
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
-from comity.node.core.covered_assets import OUT
+from comity.node.core.covered_assets import GOVERNANCE_MISSING
 from comity.node.core.crossings import iter_cross_coalition_inputs
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.listing_quotas import select_latest_per_member
@@ -29,8 +29,8 @@ from comity.node.store.head_names import build_head_name
 from comity.node.store.queries import iter_heads_by_asset
 from comity.node.views.version_reports import list_version_reports
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, Verification
-from comity.protocol.decision_inputs.execution_modes import APART
-from comity.protocol.pooling.records import ANSWERS, is_pooled_query_pattern, is_site_response_asset
+from comity.protocol.decision_inputs.execution_modes import ISOLATED_ENVIRONMENTS
+from comity.protocol.pooling.records import SITE_RESPONSES, is_pooled_query_pattern, is_site_response_asset
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, has_body_type
 
 if TYPE_CHECKING:
@@ -43,9 +43,9 @@ if TYPE_CHECKING:
 
 VersionRecord: TypeAlias = VerifiedRecord[MaterializationRecord]
 
-STATES: Final[tuple[InvalidationState, ...]] = ("barred", "marked", "quarantined", "rolled_back")
+INVALID_STATES: Final[tuple[InvalidationState, ...]] = ("barred", "marked", "quarantined", "rolled_back")
 """The states of a version that is wrong, or whose input is. An own version stays `barred` only if it is out of date."""
-LOOKED_AT_MAX: Final = 200
+REPORTS_EXAMINED_MAX: Final = 200
 """The number of newest reports of each kind to look at. Each takes some milliseconds of the worker's thread."""
 
 
@@ -65,43 +65,50 @@ class InvalidatedVersion:
 
 def list_own_invalidated_versions(core: CoalitionCore) -> list[InvalidatedVersion]:
     """The own versions that were taken back, then those that are marked or out of date, the newest first."""
-    held, member = core.holdings, core.identity.member
-    back = [
+    record_set, member = core.record_set, core.identity.member
+    retractions = [
         r
-        for r in held.list_by_type(MaterializationRecord)
-        if r.member == member and r.header.outcome in STATES
+        for r in record_set.list_by_type(MaterializationRecord)
+        if r.member == member and r.header.outcome in INVALID_STATES
     ]
-    wrong: dict[bytes, InvalidatedVersion] = {}
-    for record in select_latest_per_member(back, LOOKED_AT_MAX):
+    invalidated: dict[bytes, InvalidatedVersion] = {}
+    for record in select_latest_per_member(retractions, REPORTS_EXAMINED_MAX):
         state: InvalidationState = "rolled_back" if record.header.outcome == "rolled_back" else "quarantined"
         for version in record.header.subject:
-            wrong[version] = InvalidatedVersion(version, state, _is_latest_version(core, record, version))
-    marks = [r for r in held.list_by_type(Observation) if r.body.claim == ANCESTOR_FAILED]
-    old = [r for r in held.list_by_type(Verification) if is_out_of_date_report(r.body)]
-    for mark in (*_select_latest_reports(core, marks), *_select_latest_reports(core, old)):
-        for version in mark.header.subject:
-            own_version = core.holdings.get(version, MaterializationRecord) if version not in wrong else None
+            invalidated[version] = InvalidatedVersion(
+                version, state, _is_latest_version(core, record, version)
+            )
+    taint_reports = [r for r in record_set.list_by_type(Observation) if r.body.claim == ANCESTOR_FAILED]
+    outdated_reports = [r for r in record_set.list_by_type(Verification) if is_out_of_date_report(r.body)]
+    for report in (
+        *_select_latest_reports(core, taint_reports),
+        *_select_latest_reports(core, outdated_reports),
+    ):
+        for version in report.header.subject:
+            own_version = (
+                core.record_set.get(version, MaterializationRecord) if version not in invalidated else None
+            )
             if own_version is None or own_version.member != member:
                 continue
             if is_site_response_asset(own_version.body.asset):
                 continue
             # Weigh it as a voter does: a member without a say can neither mark a version nor hide a mark.
-            weighed = get_version_findings(core.holdings, own_version, core.clock.now())
-            if weighed is not None and (weighed.marked or OUT_OF_DATE in weighed.codes):
-                state = "barred" if OUT_OF_DATE in weighed.codes else "marked"
-                wrong[version] = InvalidatedVersion(
+            findings = get_version_findings(core.record_set, own_version, core.clock.now())
+            if findings is not None and (findings.tainted or OUT_OF_DATE in findings.codes):
+                state = "barred" if OUT_OF_DATE in findings.codes else "marked"
+                invalidated[version] = InvalidatedVersion(
                     version, state, _is_latest_version(core, own_version, version)
                 )
-    return list(wrong.values())
+    return list(invalidated.values())
 
 
 def _select_latest_reports(core: CoalitionCore, reports: Sequence[AnyRecord]) -> Sequence[AnyRecord]:
     """The newest reports. One withdrawal outdates all answers, and their reports must not hide that on the table."""
-    if len(reports) > LOOKED_AT_MAX:
-        assets = iter_heads_by_asset(core.store, f"{core.identity.member}/{ANSWERS}", core.coalition)
-        answers = {head.actuation for heads in assets for head in heads}
-        reports = [report for report in reports if not answers.issuperset(report.header.subject)]
-    return select_latest_per_member(reports, LOOKED_AT_MAX)
+    if len(reports) > REPORTS_EXAMINED_MAX:
+        assets = iter_heads_by_asset(core.store, f"{core.identity.member}/{SITE_RESPONSES}", core.coalition)
+        query_results = {head.actuation for heads in assets for head in heads}
+        reports = [report for report in reports if not query_results.issuperset(report.header.subject)]
+    return select_latest_per_member(reports, REPORTS_EXAMINED_MAX)
 
 
 def _is_latest_version(
@@ -115,7 +122,7 @@ def _is_latest_version(
     body, realm = record.body, record.header.realm
     if is_pooled_query_pattern(body.asset):
         return False
-    names = {build_head_name(body.asset, realm), *({body.asset} if realm in APART else ())}
+    names = {build_head_name(body.asset, realm), *({body.asset} if realm in ISOLATED_ENVIRONMENTS else ())}
     heads = [
         h for name in names for h in core.store.list_heads(name, body.partition, coalition=core.coalition)
     ]
@@ -128,16 +135,16 @@ def describe_invalidated_version(core: CoalitionCore, version: AnyRecord) -> Inv
     if not has_body_type(version, MaterializationRecord) or version.header.outcome != "promoted":
         # A staged result that was discarded is not a version. Its failed verification says why.
         return None
-    if not core.holdings.list_adverse_records({version.id}):
+    if not core.record_set.list_adverse_records({version.id}):
         return None
     reports = [
         r for r in list_version_reports(core, version.id)["said"] if r["counts"] and r["kind"] != "actuation"
     ]
-    states = get_retraction_outcomes(core.holdings, version)
+    states = get_retraction_outcomes(core.record_set, version)
     failed = [row for row in reports if row["claim"] != ANCESTOR_FAILED]
     if not states and not reports:
         return None
-    is_old = is_version_out_of_date(core.holdings, version.id, core.clock.now())
+    is_outdated = is_version_out_of_date(core.record_set, version.id, core.clock.now())
     state = (
         cast("InvalidationState", min(states))
         if states
@@ -146,10 +153,12 @@ def describe_invalidated_version(core: CoalitionCore, version: AnyRecord) -> Inv
         else "marked"
     )
     causes = failed or [row for row in reports if row["cause"]] or reports
-    back = [
-        r.header.at for r in core.holdings.list_adverse_records({version.id}) if r.header.kind == "actuation"
+    retraction_times = [
+        r.header.at
+        for r in core.record_set.list_adverse_records({version.id})
+        if r.header.kind == "actuation"
     ]
-    stands = _find_replacement_version(core, version)
+    replacement = _find_replacement_version(core, version)
     return {
         "actuation": version.id.hex(),
         "asset": version.body.asset,
@@ -157,11 +166,11 @@ def describe_invalidated_version(core: CoalitionCore, version: AnyRecord) -> Inv
         "generation": version.body.generation,
         "member": version.member,
         "state": state,
-        "at": max([*(row["at"] for row in causes), *back]),
-        "causes": [plain_term(_build_report_cause(core, version, row)) for row in causes],
-        "stands": stands,
-        "message": _format_state_message(version, state, stands),
-        "deed": _suggest_remedy(core, version, state, stands, is_old=is_old),
+        "at": max([*(row["at"] for row in causes), *retraction_times]),
+        "causes": [reason_to_json(_build_report_cause(core, version, row)) for row in causes],
+        "stands": replacement,
+        "message": _format_state_message(version, state, replacement),
+        "deed": _suggest_remedy(core, version, state, replacement, is_outdated=is_outdated),
         "commands": [
             f"comity verification list {version.id.hex()[:16]}",
             f"comity lineage show {version.id.hex()[:16]}",
@@ -179,24 +188,28 @@ def _find_replacement_version(core: CoalitionCore, version: VersionRecord) -> Fa
 
 def _is_directly_invalidated(core: CoalitionCore, version: bytes) -> bool:
     """Whether the version itself was found wrong, so that it cannot replace another."""
-    if not core.holdings.list_adverse_records({version}):
+    if not core.record_set.list_adverse_records({version}):
         return False
-    versions = core.holdings.get_all([version], MaterializationRecord)
-    return any(cause.code != OUT for record in versions for cause in find_read_blockers(core, record))
+    versions = core.record_set.get_all([version], MaterializationRecord)
+    return any(
+        cause.code != GOVERNANCE_MISSING for record in versions for cause in find_read_blockers(core, record)
+    )
 
 
 def _build_report_cause(core: CoalitionCore, version: VersionRecord, row: VersionReport) -> CodedReason:
-    record = core.holdings.get(bytes.fromhex(row["record"]))
+    record = core.record_set.get(bytes.fromhex(row["record"]))
     parameters: dict[str, Any] = dict(getattr(record.body, "parameters", {})) if record is not None else {}
 
-    def build_reason(code: str, text: str, **about: str) -> CodedReason:
-        return CodedReason(code, {"member": row["member"], **about}, message=f"{row['member']} {text}")
+    def build_reason(code: str, text: str, **extra_parameters: str) -> CodedReason:
+        return CodedReason(
+            code, {"member": row["member"], **extra_parameters}, message=f"{row['member']} {text}"
+        )
 
     if record is not None and is_out_of_date_report(record.body):
-        named = str(parameters.get("input", ""))
+        input_id = str(parameters.get("input", ""))
         why = (
-            f"it was derived from {_describe_input(core, version, named)}"
-            if named
+            f"it was derived from {_describe_input(core, version, input_id)}"
+            if input_id
             else "a list used to filter it has changed"
         )
         return build_reason(OUT_OF_DATE, f"reported that it is out of date: {why}")
@@ -207,32 +220,32 @@ def _build_report_cause(core: CoalitionCore, version: VersionRecord, row: Versio
     code = f"{row['kind']}_{row['outcome']}"
     if row["kind"] == "verification":
         checks = ", ".join(check["code"] for check in row["checks"])
-        looked = f" ({checks})" if checks else ""
-        return build_reason(code, f"reported that it failed verification{looked}", checks=checks)
+        checks_suffix = f" ({checks})" if checks else ""
+        return build_reason(code, f"reported that it failed verification{checks_suffix}", checks=checks)
     if row["outcome"] != "failed":
         return build_reason(code, f"reported it as {row['outcome']}")
     check = str(parameters.get("check", row["claim"]))
     return build_reason(code, f"reported that the check {check} failed", check=check)
 
 
-def _describe_input(core: CoalitionCore, version: VersionRecord, beginning: str) -> str:
+def _describe_input(core: CoalitionCore, version: VersionRecord, id_prefix: str) -> str:
     """An input in words. A mark names it by the beginning of its id."""
-    named = next((i for i in version.body.inputs if beginning and shorten_record_id(i) == beginning), None)
-    source = core.holdings.get(named, MaterializationRecord)
+    input_id = next((i for i in version.body.inputs if id_prefix and shorten_record_id(i) == id_prefix), None)
+    source = core.record_set.get(input_id, MaterializationRecord)
     if source is None:
-        inside = next(
+        crossed_asset = next(
             (
                 slot[1]
                 for origin, slot in iter_cross_coalition_inputs(core, version)
-                if shorten_record_id(origin) == beginning
+                if shorten_record_id(origin) == id_prefix
             ),
             "",
         )
-        intent = core.holdings.get(version.body.intent, Intent)
+        intent = core.record_set.get(version.body.intent, Intent)
         crossings = (entry for group in intent.body.classes for entry in group.crossings) if intent else ()
-        crossing = next((entry for entry in crossings if shorten_record_id(entry.origin) == beginning), None)
-        if inside or crossing is None:
-            return inside or beginning or "an unknown input"
+        crossing = next((entry for entry in crossings if shorten_record_id(entry.origin) == id_prefix), None)
+        if crossed_asset or crossing is None:
+            return crossed_asset or id_prefix or "an unknown input"
         writer = version.member
         return (
             f"data that {writer} imported from another coalition"
@@ -244,9 +257,9 @@ def _describe_input(core: CoalitionCore, version: VersionRecord, beginning: str)
 
 
 def _format_state_message(
-    version: VersionRecord, state: InvalidationState, stands: FallbackVersion | None
+    version: VersionRecord, state: InvalidationState, replacement: FallbackVersion | None
 ) -> str:
-    instead = f"; generation {stands['generation']} is used instead" if stands is not None else ""
+    instead = f"; generation {replacement['generation']} is used instead" if replacement is not None else ""
     match state:
         case "rolled_back":
             return f"{version.member} rolled it back{instead}"
@@ -262,17 +275,17 @@ def _suggest_remedy(
     core: CoalitionCore,
     version: VersionRecord,
     state: InvalidationState,
-    stands: FallbackVersion | None,
+    replacement: FallbackVersion | None,
     *,
-    is_old: bool,
+    is_outdated: bool,
 ) -> str:
-    if stands is not None and stands["generation"] > version.body.generation:
+    if replacement is not None and replacement["generation"] > version.body.generation:
         return "A newer version has replaced it. No action is needed."
     if is_pooled_query_pattern(version.body.asset):
         return f"{suggest_rerunning_query(version.body.asset)}."
     if version.member != core.identity.member:
         return f"Wait for {version.member} to materialize it again, then rerun your steps that read it."
-    if is_old:
+    if is_outdated:
         return "Rematerialize any out-of-date inputs first, then materialize this asset again."
     if state == "marked":
         return "Wait for the input to be materialized again, then rerun the step."

@@ -37,9 +37,9 @@ class KeyHolderCollector:
         if not versions or not self._in_period(at):
             return
         new: KeyHolder = {"who": who, "role": role, "worker": worker, "versions": 0, "first": at, "last": at}
-        holder, held = self._rows.setdefault((who, role, worker), (new, set()))
-        held.update(versions)
-        holder["versions"] = len(held)
+        holder, version_ids = self._rows.setdefault((who, role, worker), (new, set()))
+        version_ids.update(versions)
+        holder["versions"] = len(version_ids)
         holder["first"], holder["last"] = min(holder["first"], at), max(holder["last"], at)
 
     def list_holders(self) -> list[KeyHolder]:

@@ -16,13 +16,13 @@ from comity.attestation.evaluation.recognition import list_vouched_origins
 from comity.attestation.state_machines.invalidation import get_retraction_outcomes
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.node.access_checks.authorization import find_read_blockers
-from comity.node.client.json_values import plain_term
+from comity.node.client.json_values import reason_to_json
 from comity.node.client.list_filters import ListPage
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import list_log_fork_proofs
-from comity.node.core.covered_assets import OUT
+from comity.node.core.covered_assets import GOVERNANCE_MISSING
 from comity.node.core.crossings import iter_cross_coalition_inputs
 from comity.node.derived_state.assets import ADOPTION
 from comity.node.derived_state.class_obligations import add_column_keys_to_obligations
@@ -64,28 +64,28 @@ if TYPE_CHECKING:
 
 ANCESTORS_MAX: Final = 2_000
 """The number of actuations in one answer. A bundle has all of them."""
-READ_AT_ONCE: Final = 256
+READ_BATCH_SIZE: Final = 256
 """The number of records to read before other work gets its turn: a tenth of a second of the worker's thread."""
-FOREIGN: Final = "foreign_lineage"
+FOREIGN_LINEAGE_CLAIM: Final = "foreign_lineage"
 """The claim of the note that names a version of an old coalition with the same content."""
 
 PageSelector: TypeAlias = Callable[[list[VerifiedRecord[MaterializationRecord]]], ListPage]
 
 
-def list_partition_versions(core: CoalitionCore, slots: list[Head]) -> PartitionList:
+def list_partition_versions(core: CoalitionCore, heads: list[Head]) -> PartitionList:
     """The newest version of each partition of an asset."""
     rows: list[PartitionVersion] = []
-    for slot in slots:
-        version = core.holdings.get(slot.actuation, MaterializationRecord)
+    for head in heads:
+        version = core.record_set.get(head.actuation, MaterializationRecord)
         rows.append(
             {
-                "partition": slot.partition,
-                "actuation": slot.actuation.hex(),
-                "generation": slot.generation,
+                "partition": head.partition,
+                "actuation": head.actuation.hex(),
+                "generation": head.generation,
                 "made_at": version.header.at if version is not None else 0,
             }
         )
-    return {"asset": slots[0].asset, "partitions": rows}
+    return {"asset": heads[0].asset, "partitions": rows}
 
 
 def prefetch_dependencies(core: CoalitionCore, target: bytes) -> Iterator[None]:
@@ -97,50 +97,50 @@ def prefetch_dependencies(core: CoalitionCore, target: bytes) -> Iterator[None]:
     for count in itertools.count(1):
         if not queue:
             return
-        record = core.holdings.get(queue.pop())
-        fresh = set(list_direct_dependencies(record)) - seen if record is not None else set[bytes]()
-        seen |= fresh
-        queue += fresh
-        if count % READ_AT_ONCE == 0:
+        record = core.record_set.get(queue.pop())
+        unseen = set(list_direct_dependencies(record)) - seen if record is not None else set[bytes]()
+        seen |= unseen
+        queue += unseen
+        if count % READ_BATCH_SIZE == 0:
             yield
 
 
 def find_missing_ancestors(core: CoalitionCore, target: bytes) -> tuple[bytes, ...]:
     """The ids of records that a proof of the target needs and that are missing here."""
-    return collect_with_dependencies((target,), core.holdings.get)[1]
+    return collect_with_dependencies((target,), core.record_set.get)[1]
 
 
-def build_lineage(core: CoalitionCore, target: bytes, choose: PageSelector | None = None) -> Lineage:
+def build_lineage(core: CoalitionCore, target: bytes, select_page: PageSelector | None = None) -> Lineage:
     """The versions that a target was made from: the nearest first, or the page that `choose` selects.
 
     Raises:
         Refused: `not_found`: this node holds no such actuation.
     """
-    first = core.holdings.get(target)
+    first = core.record_set.get(target)
     if not has_body_type(first, MaterializationRecord):
-        what = f"This node has no materialization record with the ID {target.hex()[:16]}."
+        message = f"This node has no materialization record with the ID {target.hex()[:16]}."
         if first is not None:
-            what = (
+            message = (
                 f"{target.hex()[:16]} is a record of kind {first.header.kind}. Only asset versions have"
                 " lineage."
             )
-        raise RequestRefusedError("not_found", what, 404)
+        raise RequestRefusedError("not_found", message, 404)
     versions: list[VerifiedRecord[MaterializationRecord]] = []
     missing: list[str] = []
     cores = {target: core}
-    for wanted in (queue := [target]):
-        version = cores[wanted].holdings.get(wanted, MaterializationRecord)
+    for version_id in (queue := [target]):
+        version = cores[version_id].record_set.get(version_id, MaterializationRecord)
         if version is None:
-            missing.append(wanted.hex())
+            missing.append(version_id.hex())
             continue
         versions.append(version)
-        read = dict.fromkeys(version.body.inputs, cores[wanted])
-        for behind in _find_cross_coalition_sources(cores[wanted], version).values():
-            read |= behind
-        queue += [source for source in read if source not in cores]
-        cores |= read
+        input_cores = dict.fromkeys(version.body.inputs, cores[version_id])
+        for source_cores in _find_cross_coalition_sources(cores[version_id], version).values():
+            input_cores |= source_cores
+        queue += [source for source in input_cores if source not in cores]
+        cores |= input_cores
     nearest = ListPage(versions[:ANCESTORS_MAX], left_out=max(0, len(versions) - ANCESTORS_MAX))
-    page = nearest if choose is None else choose(versions)
+    page = nearest if select_page is None else select_page(versions)
     return {
         "target": target.hex(),
         "asset": first.body.asset,
@@ -162,50 +162,52 @@ def _find_cross_coalition_sources(
         records = sorted(
             core.coalitions.find_versions_in_slot(slot), key=lambda pair: not pair[0].is_sole_member
         )
-        by_origin.setdefault(origin, {}).update((record.id, holder) for holder, record in records[:1])
+        by_origin.setdefault(origin, {}).update(
+            (record.id, version_core) for version_core, record in records[:1]
+        )
     return by_origin
 
 
 def _build_row_with_coalition(
-    core: CoalitionCore, holder: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
+    core: CoalitionCore, version_core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> LineageVersion:
-    row = build_version_row(holder, version)
-    if holder is not core:
-        row["coalition"] = holder.name
+    row = build_version_row(version_core, version)
+    if version_core is not core:
+        row["coalition"] = version_core.name
     return row
 
 
 def build_version_row(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> LineageVersion:
     """One version with its governance state, its permit, and what speaks against it."""
-    holdings = core.holdings
+    record_set = core.record_set
     body, state = version.body, version.header.governance
-    permit, intent = holdings.get(body.permit, Permit), holdings.get(body.intent, Intent)
-    known: VersionContextFields = {}
+    permit, intent = record_set.get(body.permit, Permit), record_set.get(body.intent, Intent)
+    details: VersionContextFields = {}
     if state is not None:
-        known["governance"] = _describe_governance_state(state)
+        details["governance"] = _describe_governance_state(state)
     if permit is not None:
-        known["voters"] = sorted({vote.member for vote in holdings.get_all(permit.body.votes, Vote)})
+        details["voters"] = sorted({vote.member for vote in record_set.get_all(permit.body.votes, Vote)})
     if permit is not None and (
         vouched := list_permit_vouchers(core, permit.body, body.asset, body.partition)
     ):
-        known["vouched"] = vouched
+        details["vouched"] = vouched
     if intent is not None:
-        known["requester"], run = intent.body.requester, intent.body.run
-        known["run"], known["step"] = run.run, run.step
-        known["adopted"] = (run.orchestrator, run.step) == ADOPTION
-        known["marks"] = list_version_taints(core, intent, version)
+        details["requester"], run = intent.body.requester, intent.body.run
+        details["run"], details["step"] = run.run, run.step
+        details["adopted"] = (run.orchestrator, run.step) == ADOPTION
+        details["marks"] = list_version_taints(core, intent, version)
         if crossings := _describe_cross_coalition_inputs(core, intent.body, version):
-            known["crossings"] = crossings
-    for record in holdings.list_by_subject(version.id):
+            details["crossings"] = crossings
+    for record in record_set.list_by_subject(version.id):
         if (
             has_body_type(record, Observation)
-            and record.body.claim == FOREIGN
+            and record.body.claim == FOREIGN_LINEAGE_CLAIM
             and record.member == version.member
         ):
-            old = {name: str(value) for name, value in record.body.parameters.items()}
-            known["foreign"] = {
-                "coalition": old.get("coalition", ""),
-                "actuation": old.get("actuation", ""),
+            parameters = {name: str(value) for name, value in record.body.parameters.items()}
+            details["foreign"] = {
+                "coalition": parameters.get("coalition", ""),
+                "actuation": parameters.get("actuation", ""),
             }
     return {
         "actuation": version.id.hex(),
@@ -213,7 +215,7 @@ def build_version_row(core: CoalitionCore, version: VerifiedRecord[Materializati
         "partition": body.partition,
         "generation": body.generation,
         "member": version.member,
-        "state": min(get_retraction_outcomes(holdings, version), default=version.header.outcome or ""),
+        "state": min(get_retraction_outcomes(record_set, version), default=version.header.outcome or ""),
         "against": sorted(_list_blocking_codes(core, version)),
         "made_at": version.header.at,
         "bound": body.content.bound_by != "nothing",
@@ -226,8 +228,8 @@ def build_version_row(core: CoalitionCore, version: VerifiedRecord[Materializati
         "intent": body.intent.hex(),
         "permit": body.permit.hex(),
         "inputs": [input_id.hex() for input_id in body.inputs],
-        **known,
-        **_describe_permit_terms(holdings, body),
+        **details,
+        **_describe_permit_terms(record_set, body),
     }
 
 
@@ -235,12 +237,21 @@ def list_permit_vouchers(
     core: CoalitionCore, permit: Permit, asset: str = "", partition: str | None = None
 ) -> list[VouchedData]:
     """The vouchers that a permit rests on: for all its outputs, for one asset, or for one partition of it."""
-    holdings = core.holdings
-    epoch, intent = holdings.epochs.get(permit.epoch), holdings.get(permit.intent, Intent)
-    ask = holdings.get(permit.ask, VoteRequest) if holdings.state.count("recognised_epoch") else None
-    if epoch is None or intent is None or ask is None or not holdings.get_all(ask.body.relied, Voucher):
+    record_set = core.record_set
+    epoch, intent = record_set.epochs.get(permit.epoch), record_set.get(permit.intent, Intent)
+    vote_request = (
+        record_set.get(permit.ask, VoteRequest) if record_set.state.count("recognised_epoch") else None
+    )
+    if (
+        epoch is None
+        or intent is None
+        or vote_request is None
+        or not record_set.get_all(vote_request.body.relied, Voucher)
+    ):
         return []
-    governance = holdings.get_governance() if epoch is holdings.epoch else holdings.compile_governance(epoch)
+    governance = (
+        record_set.get_governance() if epoch is record_set.epoch else record_set.compile_governance(epoch)
+    )
     groups = [
         output.group
         for output in list_permitted_groups(intent.body, permit.claims)
@@ -248,7 +259,7 @@ def list_permit_vouchers(
         and (partition is None or output.group.find_partition_index(partition) is not None)
     ]
     return (
-        build_voucher_rows(list_vouched_origins(permit, groups, holdings.get, governance))
+        build_voucher_rows(list_vouched_origins(permit, groups, record_set.get, governance))
         if governance is not None
         else []
     )
@@ -257,7 +268,7 @@ def list_permit_vouchers(
 def _describe_cross_coalition_inputs(
     core: CoalitionCore, intent: Intent, version: VerifiedRecord[MaterializationRecord]
 ) -> list[CrossCoalitionInput]:
-    behind = _find_cross_coalition_sources(core, version)
+    source_cores = _find_cross_coalition_sources(core, version)
     groups = (group for group in intent.classes if group.asset == version.body.asset)
     states = {crossing.origin: crossing.state for group in groups for crossing in group.crossings}
     return [
@@ -265,24 +276,24 @@ def _describe_cross_coalition_inputs(
             "origin": origin.hex(),
             "owners": list(state.owners),
             "data_classes": list(state.data_classes),
-            "actuations": [source.hex() for source in behind.get(origin, ())],
+            "actuations": [source.hex() for source in source_cores.get(origin, ())],
         }
         for origin, state in states.items()
     ]
 
 
 def _describe_governance_state(state: GovernanceState) -> VersionGovernance:
-    form = build_governance_summary(state)
+    spec = build_governance_summary(state)
     return {
-        "tier": form.tier,
-        "realm": form.realm,
-        "owners": form.owners,
-        "purpose": form.purpose,
-        "weight": form.weight,
-        "data_classes": form.data_classes,
+        "tier": spec.tier,
+        "realm": spec.realm,
+        "owners": spec.owners,
+        "purpose": spec.purpose,
+        "weight": spec.weight,
+        "data_classes": spec.data_classes,
         "restrictions": [
-            {"code": term.code, "parameters": term.parameters, "message": term.message}
-            for term in form.restrictions
+            {"code": reason.code, "parameters": reason.parameters, "message": reason.message}
+            for reason in spec.restrictions
         ],
     }
 
@@ -291,11 +302,11 @@ def _list_blocking_codes(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> frozenset[str]:
     """Why a version may not be used, as codes; empty if nobody reported anything."""
-    if not core.holdings.list_adverse_records({version.id}) and not core.holdings.find_conflicting_versions(
-        version
-    ):
+    if not core.record_set.list_adverse_records(
+        {version.id}
+    ) and not core.record_set.find_conflicting_versions(version):
         return frozenset()
-    causes = (cause for cause in find_read_blockers(core, version) if cause.code != OUT)
+    causes = (cause for cause in find_read_blockers(core, version) if cause.code != GOVERNANCE_MISSING)
     return frozenset(_get_cause_code(cause) for cause in causes)
 
 
@@ -303,18 +314,18 @@ def _get_cause_code(cause: CodedReason) -> str:
     return str(cause.parameters["reason"]) if cause.code == "input_struck" else cause.code
 
 
-def _describe_permit_terms(holdings: RecordSet, version: MaterializationRecord) -> VersionPermitFields:
-    permitted = find_permitted_partition(version, holdings.get)
+def _describe_permit_terms(record_set: RecordSet, version: MaterializationRecord) -> VersionPermitFields:
+    permitted = find_permitted_partition(version, record_set.get)
     if permitted is None:
         return {}
-    withheld, how = summarize_enforcement(version, permitted.list_withheld_columns(holdings.get))
+    withheld, enforcement = summarize_enforcement(version, permitted.list_withheld_columns(record_set.get))
     return {
-        **how,
+        **enforcement,
         "mode": str(permitted.claim.mode),
         "columns_withheld": withheld,
         "obligations": [
-            plain_term(convert_obligation_to_reason(term))
-            for term in add_column_keys_to_obligations(permitted)
+            reason_to_json(convert_obligation_to_reason(reason))
+            for reason in add_column_keys_to_obligations(permitted)
         ],
     }
 
@@ -325,15 +336,17 @@ def build_record_bundle(core: CoalitionCore, target: bytes) -> bytes:
     Raises:
         Refused: `not_found`, or `lineage_incomplete` if a record is missing that the target depends on.
     """
-    if core.holdings.get(target) is None:
+    if core.record_set.get(target) is None:
         raise RequestRefusedError(
             "not_found", f"This node has no record with the ID {target.hex()[:16]}.", 404
         )
     # A proof of two histories is checked with the certificate of the accused node, which the proof does not name.
-    accused = [shown.certificate for proof, shown in list_log_fork_proofs(core) if proof.id == target]
-    beside = (record.id for record in core.holdings.list_by_type(NodeCertificate) if record.body in accused)
+    accused = [conflict.certificate for proof, conflict in list_log_fork_proofs(core) if proof.id == target]
+    certificate_ids = (
+        record.id for record in core.record_set.list_by_type(NodeCertificate) if record.body in accused
+    )
     try:
-        return export_bundle((target, *beside), core.holdings).to_bytes()
+        return export_bundle((target, *certificate_ids), core.record_set).to_bytes()
     except VerificationError as exc:
         raise RequestRefusedError(
             "lineage_incomplete",

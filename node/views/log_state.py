@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from comity.attestation.logs.notes import SIGNS, Verifier
+from comity.attestation.logs.notes import SIGNATURE_KEY_TYPE, Verifier
 from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import list_node_certificates
 from comity.node.store.state_rows import CosignedCheckpointRow
@@ -20,20 +20,25 @@ def build_log_status(core: CoalitionCore) -> LogStatus | None:
     if not log.origin:
         return None
     size, newest, witnesses = log.size, log.get_latest_checkpoint(), log.witnesses()
-    known = {row.witness: (row.size, row.at) for row in log.list_cosignatures()}
-    witnessed, cosigned_at = max(known.values(), default=(0, 0))
+    cosignatures = {row.witness: (row.size, row.at) for row in log.list_cosignatures()}
+    witnessed, cosigned_at = max(cosignatures.values(), default=(0, 0))
     position = log.logs[-1].first + witnessed
     # A record can arrive late with an old time. It was not in the log at the last cosignature.
     times = (cosigned_at, *(leaf.header.at for leaf in store.get(store.read_leaves(position, position + 1))))
     since = (max(times) or core.clock.started) if witnessed < size else 0
-    rest = f"; the rest were added on or after {format_utc_timestamp(since)}" if since else ""
+    remainder_text = f"; the rest were added on or after {format_utc_timestamp(since)}" if since else ""
     summary = (
-        f"{witnessed} of {size} records are witnessed{rest if witnesses else '; no witnesses are configured'}"
+        f"{witnessed} of {size} records are"
+        f" witnessed{remainder_text if witnesses else '; no witnesses are configured'}"
     )
-    others = sorted({certificate.node for certificate in list_node_certificates(core)} - {core.identity.node})
+    other_nodes = sorted(
+        {certificate.node for certificate in list_node_certificates(core)} - {core.identity.node}
+    )
     return {
         "origin": log.origin,
-        "key": str(Verifier(log.origin, SIGNS, core.identity.author.signer.public_key)),
+        "key": str(
+            Verifier(log.origin, SIGNATURE_KEY_TYPE, core.identity.signing_identity.signer.public_key)
+        ),
         "size": size,
         "checkpoint": {"size": newest.size, "at": newest.at} if newest is not None else None,
         "witnessed": witnessed,
@@ -46,11 +51,11 @@ def build_log_status(core: CoalitionCore) -> LogStatus | None:
             # A witness that has cosigned all records is not asked again, so its last problem may be over.
             {"witness": name, "size": cosigned, "at": at, "problem": "" if cosigned == size else problem}
             for name, problem in witnesses.items()
-            for cosigned, at in (known.get(name, (0, 0)),)
+            for cosigned, at in (cosignatures.get(name, (0, 0)),)
         ],
         "cosigned": [
             {"node": node, "origin": row.origin, "size": row.size, "at": row.at}
-            for node in others
+            for node in other_nodes
             for row in store.find_all(CosignedCheckpointRow, node)
         ],
     }

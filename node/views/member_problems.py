@@ -29,11 +29,11 @@ from comity.protocol.serialization.toml_values import format_utc_timestamp
 if TYPE_CHECKING:
     from comity.node.client.responses import MemberMisbehavior, UnavailableCoalition
 
-JOIN: Final = "comity coalition join FILE"
-SIGN_AGAIN: Final = "comity renew"
-RENEW: Final = "comity key renew --organization-key FILE"
+JOIN_COMMAND: Final = "comity coalition join FILE"
+RENEW_COMMAND: Final = "comity renew"
+KEY_RENEW_COMMAND: Final = "comity key renew --organization-key FILE"
 
-LAST_DATE: Final = 253_402_300_799
+TIMESTAMP_MAX: Final = 253_402_300_799
 """The last second of the year 9999. A holder of the node's key can claim a ballot that no date can name."""
 PROOFS_SHOWN_MAX: Final = 3
 """Proofs against one member that its status names."""
@@ -43,26 +43,30 @@ PROOFS_SHOWN_MAX: Final = 3
 class MemberProblem:
     """`cure` is a command that helps here, or that the other member needs; empty if there is none."""
 
-    sentence: str = ""
-    cure: str = ""
+    message: str = ""
+    fix_command: str = ""
 
 
 def find_member_problem(
-    core: CoalitionCore, member: str, seen: Mapping[str, PeerConnection], *, connected: bool
+    core: CoalitionCore, member: str, connections: Mapping[str, PeerConnection], *, connected: bool
 ) -> MemberProblem:
     """The problem of a member, or of this node itself; without a sentence if there is none."""
     if member == core.identity.member:
-        problem = _find_own_node_problem(core, seen)
-        return problem if problem.sentence else _find_multiple_nodes_problem(core, member)
-    faults = {node: peer.fault for node, peer in seen.items() if get_member_id(node) == member and peer.fault}
-    twice = next((node for node, report in faults.items() if report.fault is ConnectionFault.TWICE), None)
-    if twice is not None:
+        problem = _find_own_node_problem(core, connections)
+        return problem if problem.message else _find_multiple_nodes_problem(core, member)
+    faults = {
+        node: peer.fault for node, peer in connections.items() if get_member_id(node) == member and peer.fault
+    }
+    duplicate_node = next(
+        (node for node, report in faults.items() if report.fault is ConnectionFault.TWICE), None
+    )
+    if duplicate_node is not None:
         return MemberProblem(
-            f"two nodes with the identity {twice} keep disconnecting each other. {member} must stop one of"
+            f"two nodes with the identity {duplicate_node} keep disconnecting each other. {member} must stop one of"
             " them"
         )
-    if problem_of_certificate := _find_certificate_problem(core, member):
-        return problem_of_certificate
+    if certificate_problem := _find_certificate_problem(core, member):
+        return certificate_problem
     return _find_removed_key_problem(core, member) if connected else _find_connection_problem(member, faults)
 
 
@@ -71,37 +75,40 @@ def find_voting_members(core: CoalitionCore) -> frozenset[str]:
 
     The vote of a node counts if a present key of its organization has signed the certificate of the node.
     """
-    holdings, identity = core.holdings, core.identity
+    record_set, identity = core.record_set, core.identity
     voting = {
         r.member
-        for r in list_valid_certificates(holdings, core.clock.now())
-        if is_signed_by_current_key(r, holdings)
+        for r in list_valid_certificates(record_set, core.clock.now())
+        if is_signed_by_current_key(r, record_set)
     }
-    used = holdings.get(identity.author.authority)
-    if used is not None and not is_signed_by_current_key(used, holdings):
+    current_certificate = record_set.get(identity.signing_identity.authority)
+    if current_certificate is not None and not is_signed_by_current_key(current_certificate, record_set):
         # The node uses a newer certificate after its next start.
         voting.discard(identity.member)
-    return frozenset(voting) - holdings.find_double_voters(holdings.epoch.id)
+    return frozenset(voting) - record_set.find_double_voters(record_set.epoch.id)
 
 
-def explain_why_undecidable(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -> str:
+def explain_why_undecidable(core: CoalitionCore, connections: Mapping[str, PeerConnection]) -> str:
     """Say why no decision is possible, if the disk was set back or members cannot meet; otherwise return nothing."""
     if core.is_disk_reverted:
         return (
             "this node's disk was reverted to an earlier state, or its store was modified. It will not sign"
-            f" anything until it has a new key. Stop the node and run `{core.renewing}`"
+            f" anything until it has a new key. Stop the node and run `{core.key_renewal_command}`"
         )
-    return ConnectionView(core, seen).explain_missing_quorum()
+    return ConnectionView(core, connections).explain_missing_quorum()
 
 
 def list_unavailable_coalitions(core: CoalitionCore) -> list[UnavailableCoalition]:
     """The other coalitions of the node in which it decides nothing, except those that it has left by a command."""
     coalitions = core.coalitions
-    rows = [(out.name, out.coalition, out.problem) for out in coalitions.out]
+    rows = [
+        (unavailable.name, unavailable.coalition, unavailable.problem)
+        for unavailable in coalitions.unavailable
+    ]
     for other in coalitions.list_other_cores(core):
         if coalitions.find_successor(other) is not None or other.has_left():
             continue
-        epoch, member = other.holdings.epoch, other.identity.member
+        epoch, member = other.record_set.epoch, other.identity.member
         if member not in epoch.members:
             reason = f"{member} is not a member as of epoch {epoch.number}"
             if coalitions.has_unconfirmed_dismissal(other):
@@ -109,20 +116,22 @@ def list_unavailable_coalitions(core: CoalitionCore) -> list[UnavailableCoalitio
                     ". Steps that this coalition governs are refused until you confirm that you have left it"
                 )
             rows.append((other.name, other.coalition.hex(), reason))
-        elif (ends := get_certificate_expiry(other)) is not None and ends <= other.clock.now():
-            rows.append((other.name, other.coalition.hex(), _find_own_node_problem(other, {}).sentence))
+        elif (expires_at := get_certificate_expiry(other)) is not None and expires_at <= other.clock.now():
+            rows.append((other.name, other.coalition.hex(), _find_own_node_problem(other, {}).message))
     return [{"name": name, "coalition": coalition, "problem": problem} for name, coalition, problem in rows]
 
 
 def _find_removed_key_problem(core: CoalitionCore, member: str) -> MemberProblem:
-    """A problem if dropped keys signed all of a member's certificates in force; else `_second_node_problem`."""
-    certificates = [r for r in list_valid_certificates(core.holdings, core.clock.now()) if r.member == member]
-    if not certificates or any(is_signed_by_current_key(record, core.holdings) for record in certificates):
+    """A problem if dropped keys signed all of a member's certificates in force; else `_find_multiple_nodes_problem`."""
+    certificates = [
+        r for r in list_valid_certificates(core.record_set, core.clock.now()) if r.member == member
+    ]
+    if not certificates or any(is_signed_by_current_key(record, core.record_set) for record in certificates):
         return _find_multiple_nodes_problem(core, member)
     return MemberProblem(
         "the organization removed the key that signed its node's certificate, so its votes are ignored. It"
         " must renew the certificate and restart its node",
-        RENEW,
+        KEY_RENEW_COMMAND,
     )
 
 
@@ -132,19 +141,19 @@ def _find_multiple_nodes_problem(core: CoalitionCore, member: str) -> MemberProb
     The cure keeps the node that speaks in ballots, or else the one that was certified first. A node keeps its name when
     it gets a new key or is restored.
     """
-    holdings = core.holdings
-    in_force = [r for r in list_valid_certificates(holdings, core.clock.now()) if r.member == member]
-    nodes = {r.body.node for r in in_force if is_signed_by_current_key(r, holdings)}
-    if len(nodes) <= 1 or len(holdings.epoch.members) == 1:
+    record_set = core.record_set
+    in_force = [r for r in list_valid_certificates(record_set, core.clock.now()) if r.member == member]
+    nodes = {r.body.node for r in in_force if is_signed_by_current_key(r, record_set)}
+    if len(nodes) <= 1 or len(record_set.epoch.members) == 1:
         return MemberProblem()
-    voice = holdings.epoch.get_ballot_key_id(member)
+    ballot_key = record_set.epoch.get_ballot_key_id(member)
     issued = (
-        r for r in holdings.list_by_type(NodeCertificate) if r.member == member and r.body.node in nodes
+        r for r in record_set.list_by_type(NodeCertificate) if r.member == member and r.body.node in nodes
     )
-    kept = min(
-        issued, key=lambda r: (compute_key_id(r.body.key) != voice, r.header.at, r.body.node)
+    primary_node = min(
+        issued, key=lambda r: (compute_key_id(r.body.key) != ballot_key, r.header.at, r.body.node)
     ).body.node
-    extra = next(r for r in in_force if r.body.node != kept)
+    extra = next(r for r in in_force if r.body.node != primary_node)
     return MemberProblem(
         f"{member} has {len(nodes)} nodes that can vote. These nodes do not share their votes, so a"
         f" dishonest member could obtain two different votes from {member} in one round. {member} should"
@@ -153,70 +162,72 @@ def _find_multiple_nodes_problem(core: CoalitionCore, member: str) -> MemberProb
     )
 
 
-def _find_own_node_problem(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -> MemberProblem:
+def _find_own_node_problem(core: CoalitionCore, connections: Mapping[str, PeerConnection]) -> MemberProblem:
     now, identity = core.clock.now(), core.identity
-    certificate = core.holdings.get(identity.author.authority, NodeCertificate)
-    ends = get_certificate_expiry(core)
+    certificate = core.record_set.get(identity.signing_identity.authority, NodeCertificate)
+    expires_at = get_certificate_expiry(core)
     newest = max(
-        (r for r in core.holdings.list_by_type(NodeCertificate) if r.header.name == identity.node),
+        (r for r in core.record_set.list_by_type(NodeCertificate) if r.header.name == identity.node),
         key=lambda r: r.header.number,
         default=certificate,
     )
     has_newer = (
         newest is not None and certificate is not None and newest.header.number > certificate.header.number
     )
-    if ends is not None and ends <= now:
+    if expires_at is not None and expires_at <= now:
         return MemberProblem(
-            f"this node's certificate expired on {format_utc_timestamp(ends)}, so its votes are ignored",
-            SIGN_AGAIN,
+            f"this node's certificate expired on {format_utc_timestamp(expires_at)}, so its votes are ignored",
+            RENEW_COMMAND,
         )
-    if certificate is not None and not is_signed_by_current_key(certificate, core.holdings):
-        dropped = (
+    if certificate is not None and not is_signed_by_current_key(certificate, core.record_set):
+        message = (
             "your organization removed the key that signed this node's certificate, so the node's votes are"
             " ignored"
         )
         if any(
-            r.body.node == identity.node and is_signed_by_current_key(r, core.holdings)
-            for r in list_valid_certificates(core.holdings, now)
+            r.body.node == identity.node and is_signed_by_current_key(r, core.record_set)
+            for r in list_valid_certificates(core.record_set, now)
         ):
-            return MemberProblem(f"{dropped}. Restart the node so that it uses its new certificate")
-        return MemberProblem(f"{dropped}. Renew the certificate and restart the node", RENEW)
-    here = seen.get(identity.node)
-    if here is not None and here.fault is not None:
+            return MemberProblem(f"{message}. Restart the node so that it uses its new certificate")
+        return MemberProblem(f"{message}. Renew the certificate and restart the node", KEY_RENEW_COMMAND)
+    own_connection = connections.get(identity.node)
+    if own_connection is not None and own_connection.fault is not None:
         return MemberProblem(
             f"another node is running with this node's identity, {identity.node}, possibly from a copy of"
             " the node directory. Stop one of them immediately, because they will sign conflicting records",
         )
-    if has_newer and newest is not None and newest.body.key != identity.author.signer.public_key:
+    if has_newer and newest is not None and newest.body.key != identity.signing_identity.signer.public_key:
         return MemberProblem(
             f"your organization has certified a newer key for {identity.node}. If this node directory"
             " contains the new key, restart the node. If the node was restored on another machine, shut"
             " this one down permanently, because the two will sign conflicting records"
         )
-    if (until := core.choosing.get_ballot_resume_time()) is not None:
+    if (until := core.epoch_chooser.get_ballot_resume_time()) is not None:
         return MemberProblem(
             "this node's clock was ahead, so it cannot take part in ballots on the next configuration"
-            f" version (epoch) until {format_utc_timestamp(min(until, LAST_DATE))}"
+            f" version (epoch) until {format_utc_timestamp(min(until, TIMESTAMP_MAX))}"
         )
     return MemberProblem()
 
 
 def _find_certificate_problem(core: CoalitionCore, member: str) -> MemberProblem | None:
     now = core.clock.now()
-    if any(record.member == member for record in list_valid_certificates(core.holdings, now)):
+    if any(record.member == member for record in list_valid_certificates(core.record_set, now)):
         return None
-    ended = [r.body.not_after for r in list_expired_certificates(core.holdings, now) if r.member == member]
-    if ended:
+    expiry_times = [
+        r.body.not_after for r in list_expired_certificates(core.record_set, now) if r.member == member
+    ]
+    if expiry_times:
         return MemberProblem(
             "the latest certificate that this node has for the member expired on"
-            f" {format_utc_timestamp(max(ended))}. The"
+            f" {format_utc_timestamp(max(expiry_times))}. The"
             " member must renew it, and its node will then send the new certificate automatically",
-            SIGN_AGAIN,
+            RENEW_COMMAND,
         )
     return MemberProblem(
         "this node has no valid certificate for any of the member's nodes. The certificate was revoked or"
         f" has not been received. Join using the latest coalition file from {member}",
-        JOIN,
+        JOIN_COMMAND,
     )
 
 
@@ -227,14 +238,14 @@ def _find_connection_problem(member: str, faults: Mapping[str, PeerFault]) -> Me
                 f"the node at {peer_fault.detail} presented a key that does not match the certificate on"
                 f" record for {node}. Either the address is wrong or the node has new keys. Join using the"
                 f" latest coalition file from {member}",
-                JOIN,
+                JOIN_COMMAND,
             )
         if peer_fault.fault is ConnectionFault.TURNED_AWAY:
             return MemberProblem(
                 f"{node} responds but then closes the connection. If another node is running with this"
                 f" node's identity, stop it. Otherwise, {member} does not have this node's certificate and"
                 " must join using this node's latest coalition file",
-                JOIN,
+                JOIN_COMMAND,
             )
         if peer_fault.fault is ConnectionFault.UNREACHABLE and peer_fault.detail:
             return MemberProblem(f"the node is unreachable: {peer_fault.detail}")
@@ -243,22 +254,24 @@ def _find_connection_problem(member: str, faults: Mapping[str, PeerFault]) -> Me
 
 def summarize_misbehavior_proofs(core: CoalitionCore) -> dict[str, MemberMisbehavior]:
     """The valid proofs against each member: their number, and the first `PROOFS_SHOWN_MAX`, those about logs first."""
-    accused, of_logs = core.holdings.accused.get_proof_ids_by_member(), dict[str, dict[bytes, str]]()
-    for proof, shown in list_log_fork_proofs(core):
-        of_logs.setdefault(get_member_id(shown.certificate.node), {})[proof.id] = shown.certificate.node
-    held: dict[str, MemberMisbehavior] = {}
-    for member in sorted({*accused, *of_logs}):
-        ids = [*of_logs.get(member, ()), *sorted(accused.get(member, ()))]
-        first = core.holdings.get_all(ids[:PROOFS_SHOWN_MAX], accountability.MisbehaviorProof)
-        held[member] = {
+    accused, log_proofs = core.record_set.accusations.get_proof_ids_by_member(), dict[str, dict[bytes, str]]()
+    for proof, conflict in list_log_fork_proofs(core):
+        log_proofs.setdefault(get_member_id(conflict.certificate.node), {})[proof.id] = (
+            conflict.certificate.node
+        )
+    by_member: dict[str, MemberMisbehavior] = {}
+    for member in sorted({*accused, *log_proofs}):
+        ids = [*log_proofs.get(member, ()), *sorted(accused.get(member, ()))]
+        first = core.record_set.get_all(ids[:PROOFS_SHOWN_MAX], accountability.MisbehaviorProof)
+        by_member[member] = {
             "count": len(ids),
             "proofs": [
                 {"id": r.id.hex(), "rule": r.body.rule, "by": r.member, "at": r.header.at} for r in first
             ],
         }
-        if member in of_logs:
-            held[member]["two_histories"] = (
-                f"{of_logs[member][ids[0]]} has signed two conflicting histories of its log. Either its disk"
+        if member in log_proofs:
+            by_member[member]["two_histories"] = (
+                f"{log_proofs[member][ids[0]]} has signed two conflicting histories of its log. Either its disk"
                 " was reverted to an earlier state or it is dishonest. Its votes are still counted"
             )
-    return held
+    return by_member

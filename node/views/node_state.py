@@ -11,9 +11,9 @@ from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING, Any, Final
 
 from comity import __version__
-from comity.attestation.state_machines.tracked_intent import UNDECIDED
+from comity.attestation.state_machines.tracked_intent import UNDECIDED_STATUSES
 from comity.node.client.governance_schemas import GovernedAssetsResponse
-from comity.node.client.json_values import plain_term, to_json_value
+from comity.node.client.json_values import reason_to_json, to_json_value
 from comity.node.client.problems import RequestRefusedError
 from comity.node.coalition.fault_tolerance import describe_fault_tolerance
 from comity.node.core.core import CoalitionCore
@@ -64,29 +64,33 @@ def build_node_status(
     core: CoalitionCore,
     connected: frozenset[str],
     addresses: tuple[str, ...],
-    seen: Mapping[str, PeerConnection],
+    connections: Mapping[str, PeerConnection],
 ) -> NodeStatus:
     """The state of the node: its connections, whether a decision is possible, and what waits.
 
     `connected` has members, `seen` is by node name, and `addresses` are those on which this node listens.
     """
-    epoch, me = core.holdings.epoch, core.identity
-    reachable = (connected | {me.member}) & set(epoch.members)
+    epoch, identity = core.record_set.epoch, core.identity
+    reachable = (connected | {identity.member}) & set(epoch.members)
     voting, proofs = find_voting_members(core), summarize_misbehavior_proofs(core)
     problems = {
-        name: find_member_problem(core, name, seen, connected=name in reachable) for name in epoch.members
+        name: find_member_problem(core, name, connections, connected=name in reachable)
+        for name in epoch.members
     }
-    apart, sight = explain_why_undecidable(core, seen), ConnectionView(core, seen)
-    meeting, sentences = sight.assess_connectivity()
+    undecidable_reason, connection_view = (
+        explain_why_undecidable(core, connections),
+        ConnectionView(core, connections),
+    )
+    connectivity, messages = connection_view.assess_connectivity()
     return {
-        "member": me.member,
-        "node": me.node,
+        "member": identity.member,
+        "node": identity.node,
         "coalition": core.coalition.hex(),
         "coalition_name": epoch.body.coalition_name,
         "epoch": epoch.number,
-        "engine": core.holdings.engine.hex(),
-        "engine_accepted": core.holdings.engine in epoch.body.engines,
-        "governance_complete": core.holdings.get_governance() is not None,
+        "engine": core.record_set.engine.hex(),
+        "engine_accepted": core.record_set.engine in epoch.body.engines,
+        "governance_complete": core.record_set.get_governance() is not None,
         "listens": list(addresses),
         "started": core.clock.started,
         "now": core.clock.now(),
@@ -96,18 +100,18 @@ def build_node_status(
             {
                 "member": name,
                 "connected": name in reachable,
-                "self": name == me.member,
+                "self": name == identity.member,
                 "since": core.clock.started
-                if name == me.member
-                else _find_connection_change_time(name, reachable, seen),
+                if name == identity.member
+                else _find_connection_change_time(name, reachable, connections),
                 "counted": name in voting,
                 "misbehaviour": proofs.get(name, {"count": 0, "proofs": []}),
-                "problem": problems[name].sentence,
-                "cure": problems[name].cure,
-                "nodes": _list_peer_nodes(name, reachable, seen),
-                "versions": [__version__] if name == me.member else _list_comity_versions(core, name),
-                "relay": sight.find_relay(name),
-                "dials_out": name not in sight.published,
+                "problem": problems[name].message,
+                "cure": problems[name].fix_command,
+                "nodes": _list_peer_nodes(name, reachable, connections),
+                "versions": [__version__] if name == identity.member else _list_comity_versions(core, name),
+                "relay": connection_view.find_relay(name),
+                "dials_out": name not in connection_view.published,
             }
             for name in sorted(epoch.members)
         ],
@@ -115,12 +119,12 @@ def build_node_status(
         "quorum": epoch.quorum,
         "reachable": len(reachable),
         "quorum_reachable": len(reachable & voting) >= epoch.quorum
-        and me.member in epoch.members
-        and not apart,
-        "undecidable": apart,
-        "cannot_meet": [list(pair) for pair in meeting.apart],
-        "depends_on": meeting.depends_on,
-        "meeting": [sentence for sentence in sentences if sentence not in apart],
+        and identity.member in epoch.members
+        and not undecidable_reason,
+        "undecidable": undecidable_reason,
+        "cannot_meet": [list(pair) for pair in connectivity.unreachable_pairs],
+        "depends_on": connectivity.depends_on,
+        "meeting": [message for message in messages if message not in undecidable_reason],
         "coalitions_out": list_unavailable_coalitions(core),
         "faults_tolerated": epoch.faults,
         "tolerance": describe_fault_tolerance(len(epoch.members), epoch.quorum),
@@ -131,22 +135,26 @@ def build_node_status(
 
 
 def _list_peer_nodes(
-    member: str, reachable: AbstractSet[str], seen: Mapping[str, PeerConnection]
+    member: str, reachable: AbstractSet[str], connections: Mapping[str, PeerConnection]
 ) -> list[PeerNode]:
     return [
         {"node": node, "connected": peer.connected and member in reachable, "since": peer.since}
-        for node, peer in sorted(seen.items())
+        for node, peer in sorted(connections.items())
         if get_member_id(node) == member and peer.since
     ]
 
 
 def _find_connection_change_time(
-    member: str, reachable: AbstractSet[str], seen: Mapping[str, PeerConnection]
+    member: str, reachable: AbstractSet[str], connections: Mapping[str, PeerConnection]
 ) -> int:
     """Since when a member is connected or not; 0 if it was never connected since this node started."""
-    up = member in reachable
-    times = [s.since for node, s in seen.items() if get_member_id(node) == member and s.connected == up]
-    return (min if up else max)(times, default=0)
+    is_connected = member in reachable
+    times = [
+        s.since
+        for node, s in connections.items()
+        if get_member_id(node) == member and s.connected == is_connected
+    ]
+    return (min if is_connected else max)(times, default=0)
 
 
 def _list_comity_versions(core: CoalitionCore, member: str) -> list[str]:
@@ -158,16 +166,16 @@ def _list_comity_versions(core: CoalitionCore, member: str) -> list[str]:
 def _list_recent_waiting_intents(core: CoalitionCore) -> list[WaitingIntentBrief]:
     """The newest intents that wait, in short. `comity.node.views.waiting_list` has all details."""
     tracked_intents = [
-        tracked for tracked in core.requester.list_active_intents() if tracked.standing in UNDECIDED
+        tracked for tracked in core.requester.list_active_intents() if tracked.status in UNDECIDED_STATUSES
     ]
     tracked_intents.sort(key=lambda tracked: (tracked.intent.header.at, tracked.intent.id), reverse=True)
     return [
         {
             "intent": tracked.intent.id.hex(),
-            "standing": tracked.standing,
+            "standing": tracked.status,
             "at": tracked.intent.header.at,
             "assets": [group.asset for group in tracked.intent.body.classes],
-            "needs": [plain_term(convert_need_to_reason(need)) for need in tracked.needs],
+            "needs": [reason_to_json(convert_need_to_reason(need)) for need in tracked.needs],
         }
         for tracked in tracked_intents[:STATUS_WAITING_MAX]
     ]
@@ -175,8 +183,8 @@ def _list_recent_waiting_intents(core: CoalitionCore) -> list[WaitingIntentBrief
 
 def describe_coalition(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) -> Coalition:
     """The members, the rules, and how many faults the coalition tolerates. `addresses` are by node name."""
-    epoch = core.holdings.epoch
-    governance = core.holdings.get_governance()
+    epoch = core.record_set.epoch
+    governance = core.record_set.get_governance()
     return {
         "name": epoch.body.coalition_name,
         "coalition": core.coalition.hex(),
@@ -209,7 +217,7 @@ def _list_certified_nodes(
     core: CoalitionCore, member: str, addresses: dict[str, tuple[str, ...]]
 ) -> list[CertifiedNode]:
     nodes: dict[str, tuple[int, CertifiedNode]] = {}
-    for record in core.holdings.list_by_type(NodeCertificate):
+    for record in core.record_set.list_by_type(NodeCertificate):
         body = record.body
         if record.member != member:
             continue
@@ -221,14 +229,14 @@ def _list_certified_nodes(
             "revoked": get_revocation_status(core, record) == "revoked",
             "addresses": list(addresses.get(body.node, ())),
         }
-        held = nodes.get(body.node)
-        if held is None or record.header.number > held[0]:
+        existing = nodes.get(body.node)
+        if existing is None or record.header.number > existing[0]:
             nodes[body.node] = (record.header.number, row)
     return [nodes[name][1] for name in sorted(nodes)]
 
 
 def _describe_policy(core: CoalitionCore, digest: bytes) -> PolicyEntry:
-    record = core.holdings.find_by_body_digest("policy", digest)
+    record = core.record_set.find_by_body_digest("policy", digest)
     if not has_body_type(record, Policy):
         return {"digest": digest.hex(), "held": False}
     body = record.body
@@ -259,14 +267,14 @@ def collect_governed_patterns(core: CoalitionCore) -> dict[str, Any] | None:
     """The patterns of the assets that any coalition of the node governs. None until every policy has arrived."""
     member, patterns, namespaces = core.identity.member, set[str](), set[str]()
     for coalition in core.coalitions:
-        governance = coalition.holdings.get_governance()
+        governance = coalition.record_set.get_governance()
         if governance is None:
             return None
-        patterns |= {rule.pattern for bundle in governance.bundles for rule in bundle.policy.assets}
-        own = governance.epoch.members.get(member)
-        namespaces.update(own.namespaces if own is not None else ())
-    for out in core.coalitions.out:
-        patterns |= out.patterns if out.assets is not None else {EVERY_ASSET}
+        patterns |= {rule.pattern for bundle in governance.policies for rule in bundle.policy.assets}
+        own_member = governance.epoch.members.get(member)
+        namespaces.update(own_member.namespaces if own_member is not None else ())
+    for unavailable in core.coalitions.unavailable:
+        patterns |= unavailable.patterns if unavailable.assets is not None else {EVERY_ASSET}
     return {"member": member, "patterns": sorted(patterns), "namespaces": sorted(namespaces)}
 
 
@@ -289,9 +297,11 @@ def list_credential_entries(core: CoalitionCore) -> list[CredentialEntry]:
     rows: list[CredentialEntry] = []
     now = core.clock.now()
     replaced = compute_replacement_times(core, now)
-    governance = core.holdings.get_governance()
-    known = {entry.name for entry in governance.taxonomy.classes} if governance is not None else set[str]()
-    for record in core.holdings.list_by_type(Credential):
+    governance = core.record_set.get_governance()
+    known_classes = (
+        {entry.name for entry in governance.taxonomy.classes} if governance is not None else set[str]()
+    )
+    for record in core.record_set.list_by_type(Credential):
         body = record.body
         terms: CredentialTerms = to_json_value(body)
         rows.append(
@@ -300,12 +310,12 @@ def list_credential_entries(core: CoalitionCore) -> list[CredentialEntry]:
                 "member": record.member,
                 **compute_credential_state(core, record, replaced, now),
                 "under": record.authority.hex() if record.authority is not None else "",
-                "classes_unknown": sorted(set(body.classes) - known) if known else [],
+                "classes_unknown": sorted(set(body.classes) - known_classes) if known_classes else [],
                 **terms,
             }
         )
-    mine = core.identity.member
-    return sorted(rows, key=lambda row: (row["member"] != mine, row["subject"], -row["not_before"]))
+    own_member = core.identity.member
+    return sorted(rows, key=lambda row: (row["member"] != own_member, row["subject"], -row["not_before"]))
 
 
 # Intents and decisions

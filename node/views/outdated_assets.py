@@ -19,7 +19,7 @@ from comity.node.store.rows import Head
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.pooling.records import is_pooled_query_pattern
 
-PARTITIONS_SEEN: Final = 16
+PARTITIONS_SAMPLED: Final = 16
 """Partitions of one asset to look at. Each takes about half a millisecond, and votes wait meanwhile. One of them is
 enough to name the asset."""
 
@@ -29,17 +29,17 @@ def find_outdated_assets(core: CoalitionCore, governance: Governance) -> list[Ou
 
     If an asset has many partitions, evenly spaced ones are examined.
     """
-    if (own := core.holdings.epoch.members.get(core.identity.member)) is None:
+    if (own_member := core.record_set.epoch.members.get(core.identity.member)) is None:
         return []
     assets: list[OutdatedAsset] = []
-    for domain in own.namespaces:
-        below = build_head_name(domain, get_default_environment(core))
-        for slots in iter_heads_by_asset(core.store, below, core.coalition):
-            if is_pooled_query_pattern(slots[0].asset):
+    for domain in own_member.namespaces:
+        head_prefix = build_head_name(domain, get_default_environment(core))
+        for heads in iter_heads_by_asset(core.store, head_prefix, core.coalition):
+            if is_pooled_query_pattern(heads[0].asset):
                 continue
-            seen = (*slots[:: -(-len(slots) // PARTITIONS_SEEN)], slots[-1])
+            sample = (*heads[:: -(-len(heads) // PARTITIONS_SAMPLED)], heads[-1])
             outdated = filter(
-                None, (_check_version_against_policies(core, governance, head) for head in seen)
+                None, (_check_version_against_policies(core, governance, head) for head in sample)
             )
             assets += islice(outdated, 1)
     return assets
@@ -48,23 +48,27 @@ def find_outdated_assets(core: CoalitionCore, governance: Governance) -> list[Ou
 def _check_version_against_policies(
     core: CoalitionCore, governance: Governance, head: Head
 ) -> OutdatedAsset | None:
-    stands = resolve_effective_head(core.holdings, head)
-    version = core.holdings.get(stands.actuation, MaterializationRecord) if stands is not None else None
+    effective_head = resolve_effective_head(core.record_set, head)
+    version = (
+        core.record_set.get(effective_head.actuation, MaterializationRecord)
+        if effective_head is not None
+        else None
+    )
     if version is None:
         return None
     withheld = dict.fromkeys(
-        find_newly_withheld_columns(core.holdings, governance, version)
-        + find_newly_masked_columns(core.holdings, governance, version)
+        find_newly_withheld_columns(core.record_set, governance, version)
+        + find_newly_masked_columns(core.record_set, governance, version)
     )
     # A fetch leaves no copy that the writer could remove, and the node refuses the next one.
     copied = [
         member
         for member in governance.epoch.members
         if member != version.member
-        and find_copy_record_id(core.holdings, version, member, in_exchange=True) is not None
-        and find_release_needs(core.holdings, governance, version, member, core.clock.now()).withheld
+        and find_copy_record_id(core.record_set, version, member, in_exchange=True) is not None
+        and find_release_needs(core.record_set, governance, version, member, core.clock.now()).withheld
     ]
-    intent = core.holdings.get(version.body.intent, Intent) if withheld or copied else None
+    intent = core.record_set.get(version.body.intent, Intent) if withheld or copied else None
     if intent is None:
         return None
     return OutdatedAsset(version.body.asset, list(withheld), copied, intent.body.run.orchestrator)

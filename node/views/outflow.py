@@ -20,11 +20,11 @@ from comity.node.store.rows import RecordRow, build_record_row
 from comity.node.views.uses import iter_record_batches, may_have_read_inputs
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, Start
 from comity.protocol.decision_inputs.extracts import get_extract_source
-from comity.protocol.limits import ASK_AGE_S_MAX
+from comity.protocol.limits import VOTE_REQUEST_AGE_S_MAX
 from comity.protocol.pooling.records import EXTRACT_TYPE, is_pooled_query_pattern, is_site_response_asset
 from comity.protocol.serialization.name_escaping import AssetName
 
-PORTION: Final = 200
+BATCH_SIZE: Final = 200
 """The number of records to read before other work gets its turn: about a hundredth of a second."""
 
 
@@ -40,9 +40,9 @@ class EgressTracker:
     """The exits of one coalition."""
 
     def __init__(self) -> None:
-        self._read = {"intent": 0, "observation": 0, "actuation": 0}
+        self._last_rows = {"intent": 0, "observation": 0, "actuation": 0}
         """By kind: the place of the last record that was read."""
-        self._signs = defaultdict[EgressPath, list[tuple[int, int, str]]](list)
+        self._candidates = defaultdict[EgressPath, list[tuple[int, int, str]]](list)
         """The records that may show an exit, each with its time, its place, and the output that has to begin."""
 
     def find_egress_since(
@@ -50,26 +50,32 @@ class EgressTracker:
     ) -> Generator[None, None, dict[EgressPath, int]]:
         """The last time of each exit from a time on. Yields between two portions of the records."""
         # A step can begin days after its request.
-        asked_since = since - ASK_AGE_S_MAX
-        for kind, after in self._read.items():
-            places, assets = core.store.list_row_numbers(kind, asked_since, after), dict[bytes, str]()
-            for first in range(0, len(places), PORTION):
-                for row in core.store.get_by_row_numbers(places[first : first + PORTION]):
+        requested_since = since - VOTE_REQUEST_AGE_S_MAX
+        for kind, after in self._last_rows.items():
+            row_numbers, assets = (
+                core.store.list_row_numbers(kind, requested_since, after),
+                dict[bytes, str](),
+            )
+            for first in range(0, len(row_numbers), BATCH_SIZE):
+                for row in core.store.get_by_row_numbers(row_numbers[first : first + BATCH_SIZE]):
                     yield from self._collect_candidates(core, row, assets)
-                    self._read[kind] = row.place
+                    self._last_rows[kind] = row.row_number
                 yield
-        last, tried = dict[EgressPath, int](), 0
-        for way, signs in self._signs.items():
-            signs[:] = sorted(sign for sign in signs if sign[0] >= asked_since)
-            for _, place, output in reversed(signs):
-                if (tried := tried + 1) % PORTION == 0:
+        last, examined = dict[EgressPath, int](), 0
+        for path, candidates in self._candidates.items():
+            candidates[:] = sorted(candidate for candidate in candidates if candidate[0] >= requested_since)
+            for _, row_number, output in reversed(candidates):
+                if (examined := examined + 1) % BATCH_SIZE == 0:
                     yield
                 at = max(
-                    (_find_egress_time(core, row, output) for row in core.store.get_by_row_numbers([place])),
+                    (
+                        _find_egress_time(core, row, output)
+                        for row in core.store.get_by_row_numbers([row_number])
+                    ),
                     default=0,
                 )
                 if at >= since:
-                    last[way] = at
+                    last[path] = at
                     break
         return last
 
@@ -77,32 +83,32 @@ class EgressTracker:
         self, core: CoalitionCore, row: RecordRow, assets: dict[bytes, str]
     ) -> Iterator[None]:
         """Note the exits that a record may show. `assets` caches the asset of each own version."""
-        is_own, exits = row.member == core.identity.member, set[tuple[EgressPath, str]]()
+        is_own, paths = row.member == core.identity.member, set[tuple[EgressPath, str]]()
         if row.kind == "observation":
             body, header = row.read_body(Observation), row.read_header()
             if is_own and body and header and (body.claim, header.outcome) == (RELEASED_TO, "observed"):
                 if is_fetch_permission_only(body):
                     return
                 to = str(body.parameters.get(MEMBER, ""))
-                exits = {
+                paths = {
                     (_build_copy_egress_path(_find_own_asset(core, version), to), "")
                     for version in header.subject
                 }
         elif row.kind == "actuation":
-            exits = {(EgressPath(_get_exported_asset(row), "export", ""), "")} if is_own else exits
-        elif (asked := row.read_body(Intent)) is not None and is_own:
-            exits = set(_iter_own_egress_paths(asked))
-        elif asked is not None:
-            for version in asked.collect_input_ids():
+            paths = {(EgressPath(_get_exported_asset(row), "export", ""), "")} if is_own else paths
+        elif (intent := row.read_body(Intent)) is not None and is_own:
+            paths = set(_iter_own_egress_paths(intent))
+        elif intent is not None:
+            for version in intent.collect_input_ids():
                 if version not in assets:
                     assets[version] = _find_own_asset(core, version)
-                    if len(assets) % PORTION == 0:
+                    if len(assets) % BATCH_SIZE == 0:
                         yield
                 if not is_site_response_asset(assets[version]):
-                    exits.add((EgressPath(assets[version], "use", row.member), ""))
-        for way, output in exits:
-            if way.asset:
-                self._signs[way].append((row.at, row.place, output))
+                    paths.add((EgressPath(assets[version], "use", row.member), ""))
+        for path, output in paths:
+            if path.asset:
+                self._candidates[path].append((row.at, row.row_number, output))
 
 
 def _get_exported_asset(row: RecordRow) -> str:
@@ -127,13 +133,13 @@ def _build_copy_egress_path(asset: str, to: str) -> EgressPath:
     )
 
 
-def _iter_own_egress_paths(asked: Intent) -> Iterator[tuple[EgressPath, str]]:
+def _iter_own_egress_paths(intent: Intent) -> Iterator[tuple[EgressPath, str]]:
     """A crossing into another coalition is no exit: partners get only records, until a copy is made."""
-    for group in asked.classes:
+    for group in intent.classes:
         if group.media_type == EXTRACT_TYPE:
             continue
         if source := get_extract_source(group.asset):
-            yield EgressPath(source, "agent", asked.requester), group.asset
+            yield EgressPath(source, "agent", intent.requester), group.asset
         if group.external_effect:
             yield EgressPath(group.asset, "effect", ""), group.asset
 
@@ -159,8 +165,8 @@ def _find_egress_time(core: CoalitionCore, row: RecordRow, output: str) -> int:
     rows = (
         e
         for permit in permits
-        for some in iter_record_batches(partial(core.store.list_rows_by_subject, permit))
-        for e in some
+        for page in iter_record_batches(partial(core.store.list_rows_by_subject, permit))
+        for e in page
     )
     starts = ((e.at, e.read_body(Start)) for e in rows if (e.kind, e.member) == ("start", row.member))
-    return next((at for at, began in starts if began is not None and began.asset == output), 0)
+    return next((at for at, start in starts if start is not None and start.asset == output), 0)

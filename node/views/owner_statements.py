@@ -24,7 +24,7 @@ def list_transition_entries(core: CoalitionCore) -> list[TransitionEntry]:
     """The transitions that this node holds, this organization's first, each with its state."""
     rows: list[TransitionEntry] = []
     now = core.clock.now()
-    for record in core.holdings.list_by_type(Transition):
+    for record in core.record_set.list_by_type(Transition):
         body = record.body
         state: Validity = (
             "not yet" if now < body.not_before else "expired" if now >= body.not_after else "in force"
@@ -32,30 +32,32 @@ def list_transition_entries(core: CoalitionCore) -> list[TransitionEntry]:
         state = get_revocation_status(core, record) or state
         terms: TransitionTerms = to_json_value(body)
         rows.append({"transition": record.id.hex(), "member": record.member, "state": state, **terms})
-    mine = core.identity.member
+    own_member = core.identity.member
     return sorted(
-        rows, key=lambda row: (row["member"] != mine, row["member"], row["asset"], row["not_after"])
+        rows, key=lambda row: (row["member"] != own_member, row["member"], row["asset"], row["not_after"])
     )
 
 
 def list_owner_policies(core: CoalitionCore) -> list[OwnerPolicyEntry]:
     """The newest owner policy of each member, this organization's first."""
-    known = {rule.data_class for bundle in core.policies for rule in bundle.policy.assets}
+    known_classes = {rule.data_class for bundle in core.policies for rule in bundle.policy.assets}
     newest: dict[str, VerifiedRecord[OwnerPolicy]] = {}
-    for record in core.holdings.list_by_type(OwnerPolicy):
-        held = newest.get(record.member)
-        if held is None or held.header.number < record.header.number:
+    for record in core.record_set.list_by_type(OwnerPolicy):
+        existing = newest.get(record.member)
+        if existing is None or existing.header.number < record.header.number:
             newest[record.member] = record
-    mine = core.identity.member
+    own_member = core.identity.member
     return [
         {
             "owner_policy": newest[member].id.hex(),
             "member": member,
-            "is_member": member in core.holdings.epoch.members,
+            "is_member": member in core.record_set.epoch.members,
             "consents": [to_json_value(consent) for consent in newest[member].body.consents],
             "classes_unknown": sorted(
-                {c.data_class for c in newest[member].body.consents} - known - {"*"} if known else set[str]()
+                {c.data_class for c in newest[member].body.consents} - known_classes - {"*"}
+                if known_classes
+                else set[str]()
             ),
         }
-        for member in sorted(newest, key=lambda member: (member != mine, member))
+        for member in sorted(newest, key=lambda member: (member != own_member, member))
     ]

@@ -14,7 +14,7 @@ from itertools import islice, product
 from typing import Final, TypeAlias, TypeVar
 
 from comity.attestation.policy.releases import is_class_within
-from comity.node.client.list_filters import LEFT_OUT_MAX, ListFilter, ListPage
+from comity.node.client.list_filters import REMAINING_COUNT_MAX, ListFilter, ListPage
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.listing_quotas import (
@@ -31,9 +31,9 @@ from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 
 LISTED_MAX: Final = 200
 """The number of rows in a list: as many as a person looks through, and a few hundred kilobytes at most."""
-LOOKED_AT_MAX: Final = 2_000
+SCANNED_MAX: Final = 2_000
 """The number of records that one request looks through for wanted entries: a tenth of a second of the worker."""
-PLACE_DIGITS: Final = 16
+SORT_KEY_DIGITS: Final = 16
 """Digits of an id that tell entries of one second apart."""
 
 T = TypeVar("T")
@@ -43,7 +43,7 @@ _LATEST: Final[SortKey] = (INT_MAX, "ff" * DIGEST_BYTES)
 """No entry has a later place."""
 
 
-def list_recent_records(core: CoalitionCore, kinds: Sequence[str], most: int) -> list[SignedRecord]:
+def list_recent_records(core: CoalitionCore, kinds: Sequence[str], limit: int) -> list[SignedRecord]:
     """The newest stored records of some kinds, at most `most` of them."""
 
     def read_latest_records(member: str | None, count: int) -> list[SignedRecord]:
@@ -52,14 +52,16 @@ def list_recent_records(core: CoalitionCore, kinds: Sequence[str], most: int) ->
         # Without a gap: of one kind there may be older records among them than of another.
         return list(islice(heapq.merge(*by_kind, key=get_time_sort_key, reverse=True), count))
 
-    records = read_latest_records(None, most)
-    if len(records) >= most:
-        own, members = core.identity.member, core.holdings.epoch.members
-        share = max(1, most // max(1, len(members) - 1))
+    records = read_latest_records(None, limit)
+    if len(records) >= limit:
+        own_member, members = core.identity.member, core.record_set.epoch.members
+        share = max(1, limit // max(1, len(members) - 1))
         records += [
-            r for member in members for r in read_latest_records(member, most if member == own else share)
+            r
+            for member in members
+            for r in read_latest_records(member, limit if member == own_member else share)
         ]
-    return select_latest_per_member({record.id: record for record in records}.values(), most)
+    return select_latest_per_member({record.id: record for record in records}.values(), limit)
 
 
 # Pages
@@ -79,9 +81,9 @@ class PageCursor:
     @classmethod
     def parse(cls, text: str) -> PageCursor:
         """Raises: ValueError: the text is not what `__str__` writes."""
-        place, *others = text.split(",")
+        sort_key, *others = text.split(",")
         return cls(
-            _parse_sort_key(place),
+            _parse_sort_key(sort_key),
             {m: _parse_sort_key(at) for m, _, at in (part.partition(":") for part in others)},
         )
 
@@ -93,13 +95,13 @@ class PageCursor:
             ]
         )
 
-    def includes(self, member: str, place: SortKey) -> bool:
+    def includes(self, member: str, sort_key: SortKey) -> bool:
         """Whether an entry is on this page or on a later one."""
-        return place < min(self.place, self.members.get(member, self.place))
+        return sort_key < min(self.place, self.members.get(member, self.place))
 
-    def advance_past(self, place: SortKey) -> PageCursor:
+    def advance_past(self, sort_key: SortKey) -> PageCursor:
         """The start of the page that follows an entry."""
-        return PageCursor(place, {member: at for member, at in self.members.items() if at < place})
+        return PageCursor(sort_key, {member: at for member, at in self.members.items() if at < sort_key})
 
 
 def _build_second_page_cursor(shown: Iterable[tuple[str, SortKey]]) -> PageCursor:
@@ -127,25 +129,25 @@ class ResolvedFilter:
 
     @classmethod
     def from_selection(
-        cls, core: CoalitionCore, wanted: ListFilter, outcomes: Sequence[str] = ()
+        cls, core: CoalitionCore, selection: ListFilter, outcomes: Sequence[str] = ()
     ) -> ResolvedFilter:
         """Read a selection for a list whose entries can have these `outcomes` or states.
 
         Raises:
             Refused: `form_invalid`.
         """
-        if wanted.outcome and wanted.outcome not in outcomes:
-            message = f"{wanted.outcome!r:.80} is not a valid outcome or status for this list."
+        if selection.outcome and selection.outcome not in outcomes:
+            message = f"{selection.outcome!r:.80} is not a valid outcome or status for this list."
             raise RequestRefusedError("form_invalid", message, 422, f"Choose one of: {', '.join(outcomes)}.")
         try:
             member, domains = core.identity.member, core.coalitions.collect_writer_domains()
-            pattern = wanted.asset and qualify_asset_pattern(
-                wanted.asset, member=member, domains=domains, of_everybody=True
+            pattern = selection.asset and qualify_asset_pattern(
+                selection.asset, member=member, domains=domains, of_everybody=True
             )
-            start = PageCursor.parse(wanted.before) if wanted.before else None
+            start = PageCursor.parse(selection.before) if selection.before else None
         except (ConfigError, ValueError) as exc:
             raise RequestRefusedError("form_invalid", f"Invalid filter: {exc}", 422) from exc
-        return cls(wanted, pattern, start)
+        return cls(selection, pattern, start)
 
     def matches_assets(self, assets: Iterable[str]) -> bool:
         return not self.pattern or any(matches_pattern(self.pattern, asset) for asset in assets)
@@ -158,59 +160,64 @@ class ResolvedFilter:
         )
 
     def matches_classes(self, classes: Iterable[str]) -> bool:
-        wanted = self.wanted.data_class
-        return not wanted or any(is_class_within(name, wanted) for name in classes)
+        data_class = self.wanted.data_class
+        return not data_class or any(is_class_within(name, data_class) for name in classes)
 
     def matches_outcome(self, *outcomes: str) -> bool:
         return self.wanted.outcome in ("", *outcomes)
 
     def matches_people(self, people: Iterable[str]) -> bool:
-        wanted = self.wanted.person
-        return not wanted or any(person == wanted or person.endswith(f"/{wanted}") for person in people)
+        person_filter = self.wanted.person
+        return not person_filter or any(
+            person == person_filter or person.endswith(f"/{person_filter}") for person in people
+        )
 
     def matches_member(self, member: str) -> bool:
         return self.wanted.member in ("", member)
 
 
 def paginate_stored_records(
-    core: CoalitionCore, kinds: Sequence[str], chosen: ResolvedFilter, row: Callable[[SignedRecord], object]
+    core: CoalitionCore,
+    kinds: Sequence[str],
+    row_filter: ResolvedFilter,
+    build_row: Callable[[SignedRecord], object],
 ) -> ListPage:
     """One page of stored records, the newest first.
 
-    Without a selection the page has fair shares, like `newest_stored`. The next pages have every other record once.
+    Without a selection the page has fair shares, like `list_recent_records`. The next pages have every other record once.
 
     Args:
         row: returns the entry for a record; None if it is not wanted.
     """
-    wanted = chosen.wanted
-    if wanted == ListFilter():
+    selection = row_filter.wanted
+    if selection == ListFilter():
         shown = list_recent_records(core, kinds, LISTED_MAX)
         more = any(islice(_iter_stored_records(core, kinds, "", _LATEST), LISTED_MAX, None))
-        rows = [entry for record in shown if (entry := row(record)) is not None]
+        rows = [entry for record in shown if (entry := build_row(record)) is not None]
         if not more:
             return ListPage(rows)
-        following = _build_second_page_cursor(
+        next_cursor = _build_second_page_cursor(
             (record.header.member, _get_record_sort_key(record)) for record in shown
         )
-        return ListPage(rows, str(following), _count_remaining_records(core, kinds, 0, _LATEST, len(shown)))
-    rows, start = list[object](), chosen.start or PageCursor(_LATEST)
-    following = start
-    for looked_at, record in enumerate(_iter_candidate_records(core, kinds, chosen, start.place)):
-        if record.header.at < wanted.since:
+        return ListPage(rows, str(next_cursor), _count_remaining_records(core, kinds, 0, _LATEST, len(shown)))
+    rows, start = list[object](), row_filter.start or PageCursor(_LATEST)
+    next_cursor = start
+    for scanned, record in enumerate(_iter_candidate_records(core, kinds, row_filter, start.place)):
+        if record.header.at < selection.since:
             break
         is_new = start.includes(record.header.member, _get_record_sort_key(record))
-        entry = row(record) if is_new and looked_at < LOOKED_AT_MAX else None
-        if looked_at == LOOKED_AT_MAX or (entry is not None and len(rows) == chosen.limit):
+        entry = build_row(record) if is_new and scanned < SCANNED_MAX else None
+        if scanned == SCANNED_MAX or (entry is not None and len(rows) == row_filter.limit):
             is_counted = (
-                not following.members and replace(wanted, since=0, before="", limit=0) == ListFilter()
+                not next_cursor.members and replace(selection, since=0, before="", limit=0) == ListFilter()
             )
             left_out = (
-                _count_remaining_records(core, kinds, wanted.since, following.place) if is_counted else 0
+                _count_remaining_records(core, kinds, selection.since, next_cursor.place) if is_counted else 0
             )
-            return ListPage(rows, str(following), left_out)
+            return ListPage(rows, str(next_cursor), left_out)
         if entry is not None:
             rows.append(entry)
-        following = start.advance_past(_get_record_sort_key(record))
+        next_cursor = start.advance_past(_get_record_sort_key(record))
     return ListPage(rows)
 
 
@@ -218,49 +225,54 @@ def _count_remaining_records(
     core: CoalitionCore, kinds: Sequence[str], since: int, start: SortKey, shown: int = 0
 ) -> int:
     """How many stored records are left out from a place on, without those that are `shown`."""
-    before, most = (start[0], bytes.fromhex(start[1])), LEFT_OUT_MAX + 1
-    count = sum(core.store.count(k, since=since, before=before, limit=most + shown) for k in kinds)
-    return min(most, count - shown)
+    before, limit = (start[0], bytes.fromhex(start[1])), REMAINING_COUNT_MAX + 1
+    count = sum(core.store.count(k, since=since, before=before, limit=limit + shown) for k in kinds)
+    return min(limit, count - shown)
 
 
 def paginate_rows(
-    rows: Iterable[T], place: Callable[[T], SortKey], member_of: Callable[[T], str], chosen: ResolvedFilter
+    rows: Iterable[T],
+    sort_key: Callable[[T], SortKey],
+    get_member: Callable[[T], str],
+    row_filter: ResolvedFilter,
 ) -> ListPage:
-    """One page of entries that are all in memory, the newest first. Otherwise like `page_of_records`."""
-    start = chosen.start or PageCursor(_LATEST)
-    wanted = [
-        e for e in rows if place(e)[0] >= chosen.wanted.since and start.includes(member_of(e), place(e))
+    """One page of entries that are all in memory, the newest first. Otherwise like `paginate_stored_records`."""
+    start = row_filter.start or PageCursor(_LATEST)
+    eligible = [
+        e
+        for e in rows
+        if sort_key(e)[0] >= row_filter.wanted.since and start.includes(get_member(e), sort_key(e))
     ]
-    newest = sorted(wanted, key=place, reverse=True)
-    if len(newest) <= chosen.limit:
+    newest = sorted(eligible, key=sort_key, reverse=True)
+    if len(newest) <= row_filter.limit:
         return ListPage(newest)
-    if chosen.wanted == ListFilter():
-        shown = sorted(select_round_robin(newest, member_of, LISTED_MAX), key=place, reverse=True)
-        following = _build_second_page_cursor((member_of(row), place(row)) for row in shown)
+    if row_filter.wanted == ListFilter():
+        shown = sorted(select_round_robin(newest, get_member, LISTED_MAX), key=sort_key, reverse=True)
+        next_cursor = _build_second_page_cursor((get_member(row), sort_key(row)) for row in shown)
     else:
-        shown = newest[: chosen.limit]
-        following = start.advance_past(place(shown[-1]))
-    return ListPage(shown, str(following), min(LEFT_OUT_MAX + 1, len(newest) - len(shown)))
+        shown = newest[: row_filter.limit]
+        next_cursor = start.advance_past(sort_key(shown[-1]))
+    return ListPage(shown, str(next_cursor), min(REMAINING_COUNT_MAX + 1, len(newest) - len(shown)))
 
 
 def _iter_candidate_records(
-    core: CoalitionCore, kinds: Sequence[str], chosen: ResolvedFilter, start: SortKey
+    core: CoalitionCore, kinds: Sequence[str], row_filter: ResolvedFilter, start: SortKey
 ) -> Iterator[SignedRecord]:
     """The intents, or the decisions, that may be wanted, from a place on and the newest first.
 
     The store finds the intents for one asset. Decisions are found through them, unless they are too many to read.
     """
-    store, member = core.store, chosen.wanted.member
-    if not chosen.pattern or "*" in chosen.pattern:
+    store, member = core.store, row_filter.wanted.member
+    if not row_filter.pattern or "*" in row_filter.pattern:
         return _iter_stored_records(core, kinds, member, start)
-    asking = partial(store.find_intent_ids, core.coalition, asset=chosen.pattern)
+    find_intents = partial(store.find_intent_ids, core.coalition, asset=row_filter.pattern)
 
     def read_intent_page(before: tuple[int, bytes], limit: int) -> list[SignedRecord]:
-        return store.get(asking(member=member or None, before=before, limit=limit))
+        return store.get(find_intents(member=member or None, before=before, limit=limit))
 
     if "intent" in kinds:
         return _iter_query_results(read_intent_page, start)
-    intents = asking()
+    intents = find_intents()
     if len(intents) == QUERY_ROWS_MAX:
         return _iter_stored_records(core, kinds, member, start)
     decisions = {
@@ -301,12 +313,12 @@ def _get_record_sort_key(record: SignedRecord) -> SortKey:
 
 def build_sort_key(at: int, record: str) -> SortKey:
     """The place of an entry in its list, by its time and the id of its record in hex."""
-    return at, record[:PLACE_DIGITS]
+    return at, record[:SORT_KEY_DIGITS]
 
 
-def _format_sort_key(place: SortKey) -> str:
-    """A place as `Selection.before` names it."""
-    return f"{place[0]}-{place[1]}"
+def _format_sort_key(sort_key: SortKey) -> str:
+    """A place as `ListFilter.before` names it."""
+    return f"{sort_key[0]}-{sort_key[1]}"
 
 
 def _parse_sort_key(text: str) -> SortKey:

@@ -76,16 +76,16 @@ def build_draft_governance(core: CoalitionCore, draft: DraftPolicies) -> Governa
     if not bundles:
         raise RequestRefusedError("form_invalid", "`draft.policies` must contain at least one policy.", 422)
     taxonomy = _decode_draft_body(draft.taxonomy, Taxonomy)[1] if draft.taxonomy else current.taxonomy
-    return replace(current, taxonomy=taxonomy, bundles=tuple(bundles))
+    return replace(current, taxonomy=taxonomy, policies=tuple(bundles))
 
 
-def _decode_draft_body(text: str, form: type[F]) -> tuple[bytes, F]:
+def _decode_draft_body(text: str, body_type: type[F]) -> tuple[bytes, F]:
     try:
         data = base64.b64decode(text, validate=True)
-        return data, decode(data, form, BODY_BYTES_MAX)
+        return data, decode(data, body_type, BODY_BYTES_MAX)
     except (ValueError, DecodeError) as exc:
         raise RequestRefusedError(
-            "form_invalid", f"Invalid {form.__name__.lower()} body: {exc}", 422
+            "form_invalid", f"Invalid {body_type.__name__.lower()} body: {exc}", 422
         ) from exc
 
 
@@ -95,15 +95,15 @@ def copy_core_with_draft(core: CoalitionCore, draft: DraftPolicies) -> Coalition
     Raises:
         Refused: as `drafted`.
     """
-    supposed = copy(core)
-    supposed.holdings = core.holdings.with_governance(build_draft_governance(core, draft))
-    return supposed
+    draft_core = copy(core)
+    draft_core.record_set = core.record_set.with_governance(build_draft_governance(core, draft))
+    return draft_core
 
 
 # Past decisions
 
 
-def replay_decisions(core: CoalitionCore, form: DecisionTrialRequest) -> DecisionTrialResponse:
+def replay_decisions(core: CoalitionCore, request: DecisionTrialRequest) -> DecisionTrialResponse:
     """Judge a page of past decisions again, and name those that would have been others under a draft.
 
     Each is judged on the records that its votes rested on, under the epoch of its time.
@@ -111,95 +111,112 @@ def replay_decisions(core: CoalitionCore, form: DecisionTrialRequest) -> Decisio
     Raises:
         Refused: as `drafted`, or the page is unknown.
     """
-    supposed = copy_core_with_draft(core, form.draft)
-    decisions, following = _read_decision_page(core, form)
-    others: list[ChangedDecision] = []
-    unjudged: list[UnevaluatedDecision] = []
+    draft_core = copy_core_with_draft(core, request.draft)
+    decisions, next_cursor = _read_decision_page(core, request)
+    changed: list[ChangedDecision] = []
+    unevaluated: list[UnevaluatedDecision] = []
     for record in decisions:
-        trial = _replay_decision(core, record, supposed)
+        trial = _replay_decision(core, record, draft_core)
         if isinstance(trial, UnevaluatedDecision):
-            unjudged.append(trial)
+            unevaluated.append(trial)
         else:
-            others += trial
-    draft = supposed.holdings.get_governance()
-    outdated = find_outdated_assets(core, draft) if draft is not None and not form.before else []
-    return DecisionTrialResponse(len(decisions) - len(unjudged), others, unjudged, following, outdated)
+            changed += trial
+    draft = draft_core.record_set.get_governance()
+    outdated = find_outdated_assets(core, draft) if draft is not None and not request.before else []
+    return DecisionTrialResponse(
+        len(decisions) - len(unevaluated), changed, unevaluated, next_cursor, outdated
+    )
 
 
-def _read_decision_page(core: CoalitionCore, form: DecisionTrialRequest) -> tuple[list[SignedRecord], str]:
+def _read_decision_page(core: CoalitionCore, request: DecisionTrialRequest) -> tuple[list[SignedRecord], str]:
     """The newest decisions before a place, permits first, and the place of the next page."""
     kind, before = _KINDS[0], None
-    if form.before:
-        kind, _, place = form.before.partition(" ")
+    if request.before:
+        kind, _, position = request.before.partition(" ")
         try:
-            at, record = place.split()
+            at, record = position.split()
             before = (int(at), bytes.fromhex(record))
         except ValueError:
             before = None
-        if kind not in _KINDS or (place and before is None):
+        if kind not in _KINDS or (position and before is None):
             raise RequestRefusedError(
                 "form_invalid",
                 "The pagination cursor `before` must be the `next` value from a previous page.",
                 422,
             )
     decisions = core.store.find_by_kind(kind, coalition=core.coalition, before=before, limit=PAGE_DECISIONS)
-    kept = [record for record in decisions if record.header.at >= form.since]
-    if len(kept) == PAGE_DECISIONS:
-        return kept, f"{kind} {kept[-1].header.at} {kept[-1].id.hex()}"
-    return kept, _KINDS[1] if kind == _KINDS[0] else ""
+    in_period = [record for record in decisions if record.header.at >= request.since]
+    if len(in_period) == PAGE_DECISIONS:
+        return in_period, f"{kind} {in_period[-1].header.at} {in_period[-1].id.hex()}"
+    return in_period, _KINDS[1] if kind == _KINDS[0] else ""
 
 
 def _replay_decision(
-    core: CoalitionCore, record: SignedRecord, supposed: CoalitionCore
+    core: CoalitionCore, record: SignedRecord, draft_core: CoalitionCore
 ) -> list[ChangedDecision] | UnevaluatedDecision:
     """The outputs that the draft in `supposed` would decide otherwise, or why the decision cannot be judged."""
-    decision, named = core.holdings.get(record.id), record.id.hex()
+    decision, decision_id = core.record_set.get(record.id), record.id.hex()
     if not is_decision(decision):
-        return UnevaluatedDecision(named, "records_missing", "the decision no longer passes verification")
+        return UnevaluatedDecision(
+            decision_id, "records_missing", "the decision no longer passes verification"
+        )
     vote = _pick_representative_vote(core, decision.body.votes)
     if vote is None or find_missing_vote_dependencies(core, vote):
         return UnevaluatedDecision(
-            named, "records_missing", "this node is missing records that the votes were based on"
+            decision_id, "records_missing", "this node is missing records that the votes were based on"
         )
-    case, draft = rebuild_evaluation_context(core, vote), supposed.holdings.get_governance()
-    if case is None or draft is None:
+    context, draft = rebuild_evaluation_context(core, vote), draft_core.record_set.get_governance()
+    if context is None or draft is None:
         return UnevaluatedDecision(
-            named, "governance_missing", "this node does not have the epoch in which the decision was made"
+            decision_id,
+            "governance_missing",
+            "this node does not have the epoch in which the decision was made",
         )
-    then = replace(case.governance, taxonomy=draft.taxonomy, bundles=draft.bundles)
-    asked_then = case.intent.body.classes
-    case = _adapt_context_to_governance(case, then)
-    judgement = evaluate_vote_request(case)
-    if isinstance(judgement, EvaluationFault):
-        return UnevaluatedDecision(named, judgement.code, judgement.detail)
-    read = [
+    draft_governance = replace(context.governance, taxonomy=draft.taxonomy, policies=draft.policies)
+    original_groups = context.intent.body.classes
+    context = _adapt_context_to_governance(context, draft_governance)
+    evaluation = evaluate_vote_request(context)
+    if isinstance(evaluation, EvaluationFault):
+        return UnevaluatedDecision(decision_id, evaluation.code, evaluation.detail)
+    input_assets = [
         version.body.asset
-        for version in core.holdings.get_all(case.intent.body.collect_input_ids(), MaterializationRecord)
+        for version in core.record_set.get_all(context.intent.body.collect_input_ids(), MaterializationRecord)
     ]
-    other = partial(ChangedDecision, named, decision.header.at, decision.member)
-    if not any(map(draft.is_governed, [*read, *(group.asset for group in case.intent.body.classes)])):
+    build_change = partial(ChangedDecision, decision_id, decision.header.at, decision.member)
+    if not any(
+        map(draft.is_governed, [*input_assets, *(group.asset for group in context.intent.body.classes)])
+    ):
         return [
-            other(group.asset, was.outcome.mode.value, "ungoverned")
-            for group, was in zip(case.intent.body.classes, vote.body.judgements, strict=True)
+            build_change(group.asset, original.outcome.mode.value, "ungoverned")
+            for group, original in zip(context.intent.body.classes, vote.body.judgements, strict=True)
         ]
     return [
-        other(
+        build_change(
             group.asset,
-            decided=was.outcome.mode.value,
-            foreseen=would.outcome.mode.value,
-            causes=_list_added_reasons(supposed, would.outcome, was.outcome),
-            causes_gone=_list_added_reasons(core, was.outcome, would.outcome),
-            columns_lost=_list_newly_withheld_columns(was.outcome, asked, would.outcome, group),
-            columns_gained=_list_newly_withheld_columns(would.outcome, group, was.outcome, asked),
+            decided=original.outcome.mode.value,
+            foreseen=predicted.outcome.mode.value,
+            causes=_list_added_reasons(draft_core, predicted.outcome, original.outcome),
+            causes_gone=_list_added_reasons(core, original.outcome, predicted.outcome),
+            columns_lost=_list_newly_withheld_columns(
+                original.outcome, original_group, predicted.outcome, group
+            ),
+            columns_gained=_list_newly_withheld_columns(
+                predicted.outcome, group, original.outcome, original_group
+            ),
         )
-        for asked, group, was, would in zip(
-            asked_then, case.intent.body.classes, vote.body.judgements, judgement.classes, strict=True
+        for original_group, group, original, predicted in zip(
+            original_groups,
+            context.intent.body.classes,
+            vote.body.judgements,
+            evaluation.classes,
+            strict=True,
         )
-        if _summarize_effect_on_step(was.outcome, asked) != _summarize_effect_on_step(would.outcome, group)
+        if _summarize_effect_on_step(original.outcome, original_group)
+        != _summarize_effect_on_step(predicted.outcome, group)
     ]
 
 
-def _adapt_context_to_governance(case: EvaluationContext, governance: Governance) -> EvaluationContext:
+def _adapt_context_to_governance(context: EvaluationContext, governance: Governance) -> EvaluationContext:
     """The case as the same step would ask under another governance.
 
     If a definition declares no columns, the node asks for those that the policy lists. An intent does not tell where
@@ -210,22 +227,22 @@ def _adapt_context_to_governance(case: EvaluationContext, governance: Governance
         listed = governance.get_export_allowlist(group.asset)
         if listed is not None:
             return msgspec.structs.replace(group, columns=listed, listed=True)
-        if group.listed or group.columns in ((), get_policy_columns(case.governance, group.asset)):
+        if group.listed or group.columns in ((), get_policy_columns(context.governance, group.asset)):
             return msgspec.structs.replace(
                 group, columns=get_policy_columns(governance, group.asset), listed=False
             )
         return group
 
-    classes = tuple(map(adapt_group, case.intent.body.classes))
-    body = msgspec.structs.replace(case.intent.body, classes=classes)
-    return replace(case, governance=governance, intent=replace(case.intent, body=body))
+    classes = tuple(map(adapt_group, context.intent.body.classes))
+    body = msgspec.structs.replace(context.intent.body, classes=classes)
+    return replace(context, governance=governance, intent=replace(context.intent, body=body))
 
 
 def _pick_representative_vote(core: CoalitionCore, votes: Iterable[bytes]) -> VerifiedRecord[Vote] | None:
     """This organization's own vote among those that carry a decision, or else the first that is held."""
     first: VerifiedRecord[Vote] | None = None
     for vote_id in votes:
-        vote = core.holdings.get(vote_id, Vote)
+        vote = core.record_set.get(vote_id, Vote)
         if vote is not None:
             if vote.member == core.identity.member:
                 return vote
@@ -234,19 +251,27 @@ def _pick_representative_vote(core: CoalitionCore, votes: Iterable[bytes]) -> Ve
 
 
 def _list_newly_withheld_columns(
-    was: Outcome, asked: PartitionGroup, then: Outcome, group: PartitionGroup
+    old_outcome: Outcome, old_group: PartitionGroup, new_outcome: Outcome, new_group: PartitionGroup
 ) -> list[str]:
     """The columns that only the second outcome withholds, or whose class alone does not list them."""
-    unlisted = {name for name in asked.columns if group.columns and name not in group.columns}
-    withheld = (_find_withheld_columns(then, group) | unlisted) - _find_withheld_columns(was, asked)
-    return [unescape_column_name(n) for n in dict.fromkeys((*asked.columns, *group.columns)) if n in withheld]
+    unlisted = {name for name in old_group.columns if new_group.columns and name not in new_group.columns}
+    withheld = (_find_withheld_columns(new_outcome, new_group) | unlisted) - _find_withheld_columns(
+        old_outcome, old_group
+    )
+    return [
+        unescape_column_name(n)
+        for n in dict.fromkeys((*old_group.columns, *new_group.columns))
+        if n in withheld
+    ]
 
 
 def _find_withheld_columns(outcome: Outcome, group: PartitionGroup) -> set[str]:
     """The declared columns that an outcome withholds. If nothing may be made, its causes name them."""
     outside = list_columns_outside_extent(outcome.extent, group.columns) if outcome.extent.items else []
-    named = {name for cause in outcome.causes for name in str(cause.parameters.get("columns", "")).split(",")}
-    return named.intersection(group.columns).union(outside)
+    cause_columns = {
+        name for cause in outcome.causes for name in str(cause.parameters.get("columns", "")).split(",")
+    }
+    return cause_columns.intersection(group.columns).union(outside)
 
 
 def _summarize_effect_on_step(outcome: Outcome, group: PartitionGroup) -> tuple[object, ...]:
@@ -260,8 +285,8 @@ def _list_added_reasons(core: CoalitionCore, outcome: Outcome, other: Outcome) -
     return [
         *select_causes_to_display(core, [cause for cause in outcome.causes if cause not in other.causes]),
         *(
-            convert_obligation_to_reason(term)
-            for term in outcome.obligations
-            if term not in other.obligations
+            convert_obligation_to_reason(obligation)
+            for obligation in outcome.obligations
+            if obligation not in other.obligations
         ),
     ]

@@ -6,8 +6,8 @@ from comity.node.core.core import CoalitionCore
 from comity.node.views import fact_formatting as words
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.pooling.records import (
-    ANSWERS,
     POOLED,
+    SITE_RESPONSES,
     Offer,
     PooledQuery,
     build_query_asset_id,
@@ -20,13 +20,13 @@ def describe_pooled_query(core: CoalitionCore, intent: VerifiedRecord[Intent]) -
     """The lines for each label; empty unless the intent makes an answer or pooled figures."""
     code = intent.body.code
     core = core.coalitions.find_core_with_record(code.digest, core)
-    question = core.holdings.get(code.digest, PooledQuery)
+    question = core.record_set.get(code.digest, PooledQuery)
     if question is None:
         return {}
     body = question.body
     assets = {
         build_query_asset_id(intent.member, kind, body.table, core.coalition, question.id)
-        for kind in (ANSWERS, POOLED)
+        for kind in (SITE_RESPONSES, POOLED)
     }
     if assets.isdisjoint(group.asset for group in intent.body.classes):
         return {}
@@ -39,6 +39,6 @@ def describe_pooled_query(core: CoalitionCore, intent: VerifiedRecord[Intent]) -
         "SQL": list(map(words.mark_name, lines if len(lines) <= words.LINES_MAX else [body.sql])),
         "Minimum group size": [
             f"An aggregate is sent only if it is based on at least {offer.body.least_group:,} people."
-            for offer in core.holdings.get_all([parse_offer_id(code.revision)], Offer)
+            for offer in core.record_set.get_all([parse_offer_id(code.revision)], Offer)
         ],
     }

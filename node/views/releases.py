@@ -26,7 +26,7 @@ from comity.node.access_checks.copy_status import (
 )
 from comity.node.access_checks.request import Remedy
 from comity.node.client.governance_schemas import list_copy_refusal_codes
-from comity.node.client.json_values import plain_term
+from comity.node.client.json_values import reason_to_json
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import resolve_effective_head
@@ -44,7 +44,7 @@ from comity.node.derived_state.results import (
 from comity.node.derived_state.shares import is_shared_with
 from comity.node.derived_state.versions import list_records_across_coalitions
 from comity.node.messages.copy_causes import explain_missing_permissions, explain_pending_copy
-from comity.node.messages.pooled import PADDED
+from comity.node.messages.pooled import PADDED_CONTENT_DESCRIPTIONS
 from comity.node.store.head_names import build_head_name
 from comity.node.store.queries import iter_heads_by_asset
 from comity.node.views.intents_and_decisions import build_intent_summary
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 
 def list_release_entries(core: CoalitionCore) -> list[ReleaseEntry]:
     """The agreements in force, and the partners that get an own asset as soon as somebody agrees."""
-    domains = (domain for member in core.holdings.epoch.members.values() for domain in member.namespaces)
+    domains = (domain for member in core.record_set.epoch.members.values() for domain in member.namespaces)
     newest = _find_latest_versions(core, domains)
     rows = [
         *_iter_approved_release_rows(core, newest),
@@ -69,7 +69,7 @@ def list_release_entries(core: CoalitionCore) -> list[ReleaseEntry]:
     return sorted(rows, key=lambda row: (row["asset"], row["to"], row["state"], row["until"]))
 
 
-def list_results_awaiting_approval(core: CoalitionCore, enough: int) -> list[CopyStatus]:
+def list_results_awaiting_approval(core: CoalitionCore, versions_per_asset: int) -> list[CopyStatus]:
     """The results that wait until a person of this organization approves them, the newest of a slot first.
 
     Args:
@@ -78,11 +78,11 @@ def list_results_awaiting_approval(core: CoalitionCore, enough: int) -> list[Cop
     results: list[CopyStatus] = []
     versions: defaultdict[str, set[bytes]] = defaultdict(set)
     for head in reversed(list(iter_heads_needing_approval(core))):
-        if len(versions[head.asset]) >= enough:
+        if len(versions[head.asset]) >= versions_per_asset:
             continue
         for result in iter_partition_copy_statuses(core, head):
-            if result.state == "waiting" and result.lacks.approvals:
-                versions[head.asset].add(result.made.id)
+            if result.state == "waiting" and result.missing_approvals.approvals:
+                versions[head.asset].add(result.version.id)
                 results.append(result)
     return results
 
@@ -105,24 +105,31 @@ def build_deferred_row(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> W
 
 def list_copies_awaiting_approval(core: CoalitionCore) -> list[WaitingSummary]:
     """The steps whose results partners get as soon as somebody agrees, in rows like those of waiting intents."""
-    governance, own = core.holdings.get_governance(), core.holdings.epoch.members.get(core.identity.member)
-    if governance is None or own is None or not any(bundle.policy.releases for bundle in governance.bundles):
+    governance, own_member = (
+        core.record_set.get_governance(),
+        core.record_set.epoch.members.get(core.identity.member),
+    )
+    if (
+        governance is None
+        or own_member is None
+        or not any(bundle.policy.releases for bundle in governance.policies)
+    ):
         return []
     needs: dict[str, list[CodedReason]] = {}
-    newest = _find_latest_versions(core, own.namespaces)
-    for asset, member, lacks in _iter_releases_awaiting_approval(core, newest):
-        needs.setdefault(asset, []).extend(explain_missing_permissions(asset, member, lacks))
+    newest = _find_latest_versions(core, own_member.namespaces)
+    for asset, member, unmet_needs in _iter_releases_awaiting_approval(core, newest):
+        needs.setdefault(asset, []).extend(explain_missing_permissions(asset, member, unmet_needs))
     rows: dict[tuple[str, str], WaitingSummary] = {}
-    for asset, lacked in needs.items():
-        asked = core.holdings.get(newest[asset].body.intent, Intent)
-        if asked is None:
+    for asset, asset_needs in needs.items():
+        intent_record = core.record_set.get(newest[asset].body.intent, Intent)
+        if intent_record is None:
             continue
-        summary = build_deferred_row(core, asked)
+        summary = build_deferred_row(core, intent_record)
         empty: WaitingSummary = {**summary, "at": newest[asset].header.at, "assets": []}
         row = rows.setdefault((summary["run"], summary["step"]), empty)
         row["assets"] += [output for output in summary["assets"] if output["asset"] == asset]
-        for need in lacked:
-            row["needs"].append({**plain_term(need), "deed": ""})
+        for need in asset_needs:
+            row["needs"].append({**reason_to_json(need), "deed": ""})
     return list(rows.values())
 
 
@@ -130,22 +137,24 @@ def explain_blocked_copies(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> list[BridgeRefusal]:
     """Why partners get no copy of a version now: those that it waits for or that were refused, or else by releases."""
-    asset, asked = version.body.asset, core.holdings.get(version.body.intent, Intent)
-    if version.member != core.identity.member or asked is None:
+    asset, intent_record = version.body.asset, core.record_set.get(version.body.intent, Intent)
+    if version.member != core.identity.member or intent_record is None:
         return []
     records = list_records_across_coalitions(core, version)
     waiting = {
-        to for holder, twin in records for to in list_recipients_awaiting_approval(holder.holdings, twin)
+        to
+        for version_core, counterpart in records
+        for to in list_recipients_awaiting_approval(version_core.record_set, counterpart)
     }
     recipients = {to for to in waiting if not is_copied(core, version, to)}
-    recipients |= core.coalitions.held_back.get((asset, version.body.partition), set())
+    recipients |= core.coalitions.refused_recipients.get((asset, version.body.partition), set())
     causes: dict[bool, list[CodedReason]] = {False: [], True: []}
     has_releases = any(bundle.policy.releases for bundle in core.policies)
     for to in sorted(
         recipients or {member for _, member, _ in _iter_releases_awaiting_approval(core, {asset: version})}
     ):
         if not has_releases and any(
-            holder is not core for holder, _ in list_shareable_records(core, version, to)
+            version_core is not core for version_core, _ in list_shareable_records(core, version, to)
         ):
             # The receiver's coalition shows it, and commands name that one.
             continue
@@ -164,14 +173,14 @@ def explain_blocked_copies(
     return [
         {
             "at": version.header.at,
-            "run": asked.body.run.run,
-            "step": asked.body.run.step,
-            "message": f"{asset} {states[has_copy]}: {'; '.join(sorted({term.message for term in terms}))}",
-            "codes": list_copy_refusal_codes(terms),
+            "run": intent_record.body.run.run,
+            "step": intent_record.body.run.step,
+            "message": f"{asset} {states[has_copy]}: {'; '.join(sorted({reason.message for reason in reasons}))}",
+            "codes": list_copy_refusal_codes(reasons),
             "has_copy": has_copy,
         }
-        for has_copy, terms in causes.items()
-        if terms
+        for has_copy, reasons in causes.items()
+        if reasons
     ]
 
 
@@ -183,11 +192,14 @@ def _find_latest_versions(
     realm = get_default_environment(core)
     for domain in domains:
         for heads in iter_heads_by_asset(core.store, build_head_name(domain, realm), core.coalition):
-            stands = next(
-                filter(None, (resolve_effective_head(core.holdings, head) for head in reversed(heads))), None
+            effective_head = next(
+                filter(None, (resolve_effective_head(core.record_set, head) for head in reversed(heads))),
+                None,
             )
             version = (
-                core.holdings.get(stands.actuation, MaterializationRecord) if stands is not None else None
+                core.record_set.get(effective_head.actuation, MaterializationRecord)
+                if effective_head is not None
+                else None
             )
             if version is not None:
                 by_asset[version.body.asset] = version
@@ -198,11 +210,19 @@ def _iter_approved_release_rows(
     core: CoalitionCore, newest: dict[str, VerifiedRecord[MaterializationRecord]]
 ) -> Iterator[ReleaseEntry]:
     names = {compute_release_subject(asset): asset for asset in newest}
-    own = core.store.find_by_kind("observation", coalition=core.coalition, member=core.identity.member)
+    own_observations = core.store.find_by_kind(
+        "observation", coalition=core.coalition, member=core.identity.member
+    )
     # An agreement names its asset by a digest. An owner may agree to copies of an asset that it does not hold.
-    held = {record.id: record for subject in names for record in core.holdings.list_by_subject(subject)}
-    held |= {agreement.id: agreement for row in own if (agreement := core.holdings.get(row.id)) is not None}
-    for agreement in iter_valid_release_approvals(core.holdings, held.values(), core.clock.now()):
+    candidates = {
+        record.id: record for subject in names for record in core.record_set.list_by_subject(subject)
+    }
+    candidates |= {
+        agreement.id: agreement
+        for row in own_observations
+        if (agreement := core.record_set.get(row.id)) is not None
+    }
+    for agreement in iter_valid_release_approvals(core.record_set, candidates.values(), core.clock.now()):
         if agreement.body.shown is not None:
             # It is about one version.
             continue
@@ -224,12 +244,14 @@ def _iter_version_approval_rows(core: CoalitionCore) -> Iterator[ReleaseEntry]:
     for result in iter_all_copy_statuses(core):
         if result.state == "copied":
             continue
-        version, state = result.made, result.state
+        version, state = result.version, result.state
         row: ReleaseEntry = {
             "asset": version.body.asset,
-            "to": result.to,
+            "to": result.recipient,
             "state": state,
-            "who": [] if result.reason else [*result.lacks.approvals, *result.lacks.owners],
+            "who": []
+            if result.reason
+            else [*result.missing_approvals.approvals, *result.missing_approvals.owners],
             "until": 0,
             "at": version.header.at,
             "data_classes": _get_data_classes(version),
@@ -240,13 +262,13 @@ def _iter_version_approval_rows(core: CoalitionCore) -> Iterator[ReleaseEntry]:
             "digest": version.body.content.digest.hex(),
             "rows": version.body.content.rows,
             "reason": result.reason
-            or ("" if result.lacks else "; ".join(cause.message for cause in result.causes)),
-            "shared": is_shared_with(core, version.body.asset, result.to),
+            or ("" if result.missing_approvals else "; ".join(cause.message for cause in result.causes)),
+            "shared": is_shared_with(core, version.body.asset, result.recipient),
         }
-        if version.body.content.media_type in PADDED:
+        if version.body.content.media_type in PADDED_CONTENT_DESCRIPTIONS:
             del row["rows"]
-        is_agreed = not result.reason and not result.lacks
-        approvals = list_version_approvals(core, version, result.to) if is_agreed else []
+        is_approved = not result.reason and not result.missing_approvals
+        approvals = list_version_approvals(core, version, result.recipient) if is_approved else []
         for approval in approvals:
             who = [get_signer_name(core, approval)]
             yield {**row, "who": who, "until": approval.body.not_after, "record": approval.id.hex()}
@@ -261,12 +283,12 @@ def _get_data_classes(version: VerifiedRecord[MaterializationRecord]) -> list[st
 def _iter_waiting_release_rows(
     core: CoalitionCore, newest: dict[str, VerifiedRecord[MaterializationRecord]]
 ) -> Iterator[ReleaseEntry]:
-    for asset, member, lacks in _iter_releases_awaiting_approval(core, newest):
+    for asset, member, unmet_needs in _iter_releases_awaiting_approval(core, newest):
         yield {
             "asset": asset,
             "to": member,
             "state": "waiting",
-            "who": [*lacks.approvals, *lacks.owners],
+            "who": [*unmet_needs.approvals, *unmet_needs.owners],
             "until": 0,
             "at": newest[asset].header.at,
             "data_classes": _get_data_classes(newest[asset]),
@@ -278,7 +300,7 @@ def _iter_releases_awaiting_approval(
     core: CoalitionCore, newest: dict[str, VerifiedRecord[MaterializationRecord]]
 ) -> Iterator[tuple[str, str, ReleaseNeeds]]:
     """The own assets that a partner gets as soon as somebody agrees, with the partner and what is missing."""
-    own = core.identity.member
+    own_member = core.identity.member
     has_releases = any(bundle.policy.releases for bundle in core.policies)
     for asset, version in newest.items():
         if not has_releases and asset not in core.shares:
@@ -286,19 +308,19 @@ def _iter_releases_awaiting_approval(
         # The rules of this coalition also hold for copies in those that the version has crossed into.
         members = {
             member
-            for holder, _ in list_records_across_coalitions(core, version)
-            for member in holder.holdings.epoch.members
+            for version_core, _ in list_records_across_coalitions(core, version)
+            for member in version_core.record_set.epoch.members
         }
-        if version.member != own:
+        if version.member != own_member:
             continue
-        for member in sorted(members - {own}):
+        for member in sorted(members - {own_member}):
             request = build_copy_request(core, version, member)
             exclusions = find_exclusions(core, version, member) if is_shared_with(core, asset, member) else []
             excluding = ReleaseNeeds(owners=tuple(exclusion.owner for exclusion in exclusions))
-            lacks = merge_release_blockers(
-                [excluding, *(lack.lacking for lack in request.missing_releases if lack.core is core)]
+            unmet_needs = merge_release_blockers(
+                [excluding, *(lack.needs for lack in request.missing_releases if lack.core is core)]
             )
-            if not lacks or lacks.withheld or lacks.each_version:
+            if not unmet_needs or unmet_needs.withheld or unmet_needs.each_version:
                 continue
             if all(unmet.remedy is not Remedy.NEW_VERSION for unmet in iter_unmet_conditions(request)):
-                yield asset, member, lacks
+                yield asset, member, unmet_needs

@@ -22,7 +22,7 @@ from comity.protocol.decision_inputs.code_reviews import REVIEWED
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 from comity.protocol.serialization.verified import VerifiedRecord
 
-EARLIER_MAX: Final = 100
+EARLIER_REQUESTS_MAX: Final = 100
 """Earlier requests for an asset among which the last approval is looked for: three months of a nightly job."""
 
 
@@ -53,24 +53,26 @@ def _format_day(seconds: int) -> str:
 
 
 def describe_changes_since_approval(
-    core: CoalitionCore, governance: Governance, intent: VerifiedRecord[Intent], read: Sequence[DataSummary]
+    core: CoalitionCore, governance: Governance, intent: VerifiedRecord[Intent], inputs: Sequence[DataSummary]
 ) -> list[str]:
     """The lines that compare a request with the last approved one for its first output."""
     asset, until = intent.body.classes[0].asset, (intent.header.at + 1, b"")
     earlier = core.store.find_intent_ids(
-        core.coalition, asset=asset, member=intent.member, before=until, limit=EARLIER_MAX
+        core.coalition, asset=asset, member=intent.member, before=until, limit=EARLIER_REQUESTS_MAX
     )
-    answered = (
+    with_observations = (
         other for other in earlier if other != intent.id and core.store.find_by_subject(other, "observation")
     )
-    for old in filter(None, (core.holdings.get(other, Intent) for other in answered)):
+    for old in filter(None, (core.record_set.get(other, Intent) for other in with_observations)):
         if old.header.realm != intent.header.realm:
             continue
         for approval in list_intent_approvals(core, old):
             if not find_invalid_approval_reason(core, approval, old, max(approval.header.at, old.header.at)):
-                return _describe_differences(core, governance, old, approval, intent, read)
-    if len(earlier) == EARLIER_MAX:
-        return [f"None of the last {EARLIER_MAX} requests for {words.format_assets([asset])} were approved."]
+                return _describe_differences(core, governance, old, approval, intent, inputs)
+    if len(earlier) == EARLIER_REQUESTS_MAX:
+        return [
+            f"None of the last {EARLIER_REQUESTS_MAX} requests for {words.format_assets([asset])} were approved."
+        ]
     return [f"Your node has no record of an earlier valid approval for {words.format_assets([asset])}."]
 
 
@@ -80,63 +82,68 @@ def _describe_differences(
     old: VerifiedRecord[Intent],
     approval: VerifiedRecord[Observation],
     new: VerifiedRecord[Intent],
-    read: Sequence[DataSummary],
+    inputs: Sequence[DataSummary],
 ) -> list[str]:
-    then, was, now = get_governance_at_time(core, approval.header.at) or governance, old.body, new.body
-    a, b = (
-        _extract_comparable_aspects(was, summarize_inputs(core, then, old)),
-        _extract_comparable_aspects(now, read),
+    old_governance, old_intent, new_intent = (
+        get_governance_at_time(core, approval.header.at) or governance,
+        old.body,
+        new.body,
+    )
+    old_aspects, new_aspects = (
+        _extract_comparable_aspects(old_intent, summarize_inputs(core, old_governance, old)),
+        _extract_comparable_aspects(new_intent, inputs),
     )
 
-    def describe_added_and_removed(what: str, describe: Callable[[list[str]], str]) -> list[str]:
-        new, gone = (
-            [name for name in side[what] if name not in other[what]] for side, other in ((b, a), (a, b))
+    def describe_added_and_removed(aspect: str, describe: Callable[[list[str]], str]) -> list[str]:
+        new, removed = (
+            [name for name in side[aspect] if name not in other[aspect]]
+            for side, other in ((new_aspects, old_aspects), (old_aspects, new_aspects))
         )
         return [
-            f"The request {when} {what} {describe(some)}."
-            for when, some in (("now", new), ("no longer", gone))
-            if some
+            f"The request {when} {aspect} {describe(names)}."
+            for when, names in (("now", new), ("no longer", removed))
+            if names
         ]
 
     def format_columns(entries: list[str]) -> str:
         return words.format_columns(entry.partition(" ")[2] for entry in entries)
 
-    def describe_if_different(what: str) -> list[str]:
-        return [f"The {what} are different."] if a[what] != b[what] else []
+    def describe_if_different(aspect: str) -> list[str]:
+        return [f"The {aspect} are different."] if old_aspects[aspect] != new_aspects[aspect] else []
 
     differences = {
-        "code": _describe_code_changes(core, was, now),
+        "code": _describe_code_changes(core, old_intent, new_intent),
         "output names": (
             describe_added_and_removed("writes", words.format_assets) or describe_if_different("partitions")
         )
         + describe_added_and_removed("has an external effect for", words.format_assets),
         "columns": describe_added_and_removed("requests the columns", format_columns)
         + describe_added_and_removed("omits the column list for", words.format_assets),
-        "purpose": [f"The purpose was previously {words.mark_name(was.purpose)}."]
-        if was.purpose != now.purpose
+        "purpose": [f"The purpose was previously {words.mark_name(old_intent.purpose)}."]
+        if old_intent.purpose != new_intent.purpose
         else [],
         "inputs": describe_added_and_removed("reads", words.format_assets)
         + describe_added_and_removed("reads the columns", format_columns)
         or describe_if_different("input versions"),
-        "requester": [f"The requester was previously {words.format_subject(was.requester)}."]
-        if was.requester != now.requester
+        "requester": [f"The requester was previously {words.format_subject(old_intent.requester)}."]
+        if old_intent.requester != new_intent.requester
         else [],
         "coalition rules": ["The coalition's rules have changed."]
-        if then.epoch.body.policies != governance.epoch.body.policies
+        if old_governance.epoch.body.policies != governance.epoch.body.policies
         else [],
     }
-    same = words.join_items(what for what, lines in differences.items() if not lines)
+    unchanged = words.join_items(aspect for aspect, lines in differences.items() if not lines)
     return [
         (
             f"{words.format_subject(summarize_record_author(core, approval)['by'])} approved a request on"
             f" {_format_day(approval.header.at)}."
         ),
         *(line for lines in differences.values() for line in lines),
-        *([f"Unchanged: {same}."] if same else []),
+        *([f"Unchanged: {unchanged}."] if unchanged else []),
     ]
 
 
-def _extract_comparable_aspects(intent: Intent, read: Sequence[DataSummary]) -> dict[str, dict[str, None]]:
+def _extract_comparable_aspects(intent: Intent, inputs: Sequence[DataSummary]) -> dict[str, dict[str, None]]:
     """The sets in which two requests are compared, each in its order. A column has its asset before it."""
     groups = intent.classes
     aspects = {
@@ -145,29 +152,29 @@ def _extract_comparable_aspects(intent: Intent, read: Sequence[DataSummary]) -> 
         "has an external effect for": (group.asset for group in groups if group.external_effect),
         "requests the columns": (f"{group.asset} {name}" for group in groups for name in group.columns),
         "omits the column list for": (group.asset for group in groups if not group.columns),
-        "reads": (data.asset for data in read if data.asset),
-        "reads the columns": (f"{data.asset} {name}" for data in read for name, _ in data.columns if name),
+        "reads": (data.asset for data in inputs if data.asset),
+        "reads the columns": (f"{data.asset} {name}" for data in inputs for name, _ in data.columns if name),
         "input versions": map(
             bytes.hex, (*intent.collect_input_ids(), *(c.origin for g in groups for c in g.crossings))
         ),
     }
-    return {what: dict.fromkeys(some) for what, some in aspects.items()}
+    return {aspect: dict.fromkeys(names) for aspect, names in aspects.items()}
 
 
-def _describe_code_changes(core: CoalitionCore, was: Intent, now: Intent) -> list[str]:
+def _describe_code_changes(core: CoalitionCore, old_intent: Intent, new_intent: Intent) -> list[str]:
     """The files that differ. An intent without a source has only the digest of its whole project."""
-    before = {group.asset: group.source for group in was.classes}
-    pairs = {(before[new.asset], new.source): new.asset for new in now.classes if new.asset in before}
+    before = {group.asset: group.source for group in old_intent.classes}
+    pairs = {(before[new.asset], new.source): new.asset for new in new_intent.classes if new.asset in before}
     diffs = [
         diff_source_versions(core, asset, old, new) if old and new else None
         for (old, new), asset in pairs.items()
-        if (old != new if old and new else was.code.digest != now.code.digest)
+        if (old != new if old and new else old_intent.code.digest != new_intent.code.digest)
     ]
-    known = [diff for diff in diffs if diff is not None]
+    known_diffs = [diff for diff in diffs if diff is not None]
     files = words.join_items(
-        words.mark_name(path) for e in known for path in (*e["changed"], *e["added"], *e["removed"])
+        words.mark_name(path) for e in known_diffs for path in (*e["changed"], *e["added"], *e["removed"])
     )
-    has_more = len(known) < len(diffs) or any(diff["more"] for diff in known)
+    has_more = len(known_diffs) < len(diffs) or any(diff["more"] for diff in known_diffs)
     if files:
         return [f"The code has changed in {files}{', and in other files' if has_more else ''}."]
     return ["The code has changed, but your node cannot compare the files."] if diffs else []

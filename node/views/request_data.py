@@ -24,12 +24,14 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 LISTED_MAX: Final = 200
 """Columns of one class that are named for an output which can have no others."""
-_ONLY_THESE: Final = "The table can contain only these columns."
-_NO_TABLE: Final = (
+_FIXED_COLUMNS_MESSAGE: Final = "The table can contain only these columns."
+_NO_TABLE_MESSAGE: Final = (
     "Comity does not store any columns for this asset. The step may send out its inputs if they are all"
     " closed exports."
 )
-_ANY: Final = "The request does not declare any columns, so the step can add columns with any name."
+_ANY_COLUMNS_MESSAGE: Final = (
+    "The request does not declare any columns, so the step can add columns with any name."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,23 +49,23 @@ class DataSummary:
     owners: tuple[str, ...]
     classes: tuple[str, ...]
     columns: tuple[tuple[str, str], ...]
-    is_known: bool
+    has_known_columns: bool
     replaced: frozenset[str] = frozenset()
-    limit: str = ""
+    column_limit_message: str = ""
 
 
 def summarize_data(
     governance: Governance, asset: str, state: GovernanceState, names: Sequence[str]
 ) -> DataSummary:
-    rules = (bundle.find_asset_rule(asset) for bundle in governance.bundles if asset)
+    rules = (bundle.find_asset_rule(asset) for bundle in governance.policies if asset)
     listed = {
         entry.name: entry.column_class for rule in rules if rule for entry in rule.list_column_classes()
     }
     labels = get_column_labels(governance, state.column_classes, names or listed, asset)
     columns = tuple(
         (column, name)
-        for column, followed in labels.items()
-        for name in sorted({listed.get(column, PLAIN), *(label[0] for label in followed)} - {PLAIN}) or [""]
+        for column, inherited in labels.items()
+        for name in sorted({listed.get(column, PLAIN), *(label[0] for label in inherited)} - {PLAIN}) or [""]
     )
     if not names:
         # A state has only keys of the names, but it says which classes there are.
@@ -77,44 +79,51 @@ def summarize_output(
     group: PartitionGroup,
     state: GovernanceState,
     permitted: PermittedGroup | None,
-    read: Sequence[DataSummary],
+    inputs: Sequence[DataSummary],
 ) -> DataSummary:
     """One output. If it declares no columns, it may have each column that is read and not withheld, and any other."""
     data = summarize_data(
         governance, group.asset, state, permitted.list_allowed_columns() if permitted else group.columns
     )
-    terms = add_column_keys_to_obligations(permitted) if permitted else []
-    names = [unescape_column_name(name) for table in (*read, data) for name, _ in table.columns]
-    named = (
+    obligations = add_column_keys_to_obligations(permitted) if permitted else []
+    names = [unescape_column_name(name) for table in (*inputs, data) for name, _ in table.columns]
+    replaced_columns = (
         name
-        for term in terms
-        if term.code in REPLACEMENTS
-        for name in resolve_obligation_columns(term.parameters, names)
+        for obligation in obligations
+        if obligation.code in REPLACEMENTS
+        for name in resolve_obligation_columns(obligation.parameters, names)
     )
-    data = replace(data, replaced=frozenset(named))
-    if data.is_known:
-        return replace(data, limit=_ONLY_THESE)
+    data = replace(data, replaced=frozenset(replaced_columns))
+    if data.has_known_columns:
+        return replace(data, column_limit_message=_FIXED_COLUMNS_MESSAGE)
     if not group.may_have_undeclared_columns():
-        return replace(data, columns=(), limit=_NO_TABLE)
-    columns = dict.fromkeys(column for table in (*read, data) for column in table.columns)
-    gone = get_withheld_classes(terms)
-    return replace(data, columns=tuple(column for column in columns if column[1] not in gone), limit=_ANY)
+        return replace(data, columns=(), column_limit_message=_NO_TABLE_MESSAGE)
+    columns = dict.fromkeys(column for table in (*inputs, data) for column in table.columns)
+    withheld_classes = get_withheld_classes(obligations)
+    return replace(
+        data,
+        columns=tuple(column for column in columns if column[1] not in withheld_classes),
+        column_limit_message=_ANY_COLUMNS_MESSAGE,
+    )
 
 
 def list_withheld_output_columns(
-    permits: Iterable[tuple[CoalitionCore, PermittedGroup]], read: Sequence[DataSummary]
+    permits: Iterable[tuple[CoalitionCore, PermittedGroup]], inputs: Sequence[DataSummary]
 ) -> list[str]:
     """The columns that the permits of some coalitions withhold from one output.
 
     A permit for an output without declared columns has only keys. The data that are read give the names.
     """
-    known, withheld = [name for data in read if data.is_known for name, _ in data.columns], list[str]()
+    input_columns, withheld = (
+        [name for data in inputs if data.has_known_columns for name, _ in data.columns],
+        list[str](),
+    )
     for core, permitted_class in permits:
-        withheld += permitted_class.list_withheld_columns(core.holdings.get)
+        withheld += permitted_class.list_withheld_columns(core.record_set.get)
         if keys := permitted_class.get_withheld_keys():
             withheld += (
                 name
-                for name in known
+                for name in input_columns
                 if keys & compute_matching_keys(name) and permitted_class.find_withholding_classes(name)
             )
     return list(dict.fromkeys(withheld))
@@ -125,21 +134,23 @@ def summarize_inputs(
 ) -> list[DataSummary]:
     """The inputs of an intent. The writer's own node also knows the data behind a crossing."""
     inputs = [
-        _summarize_version(core, governance, core.holdings.get(i, MaterializationRecord))
+        _summarize_version(core, governance, core.record_set.get(i, MaterializationRecord))
         for i in sorted(intent.body.collect_input_ids())
     ]
-    behind = get_crossing_slots(core, intent.id) if intent.member == core.identity.member else {}
+    source_slots = get_crossing_slots(core, intent.id) if intent.member == core.identity.member else {}
     for crossing in {part.origin: part for group in intent.body.classes for part in group.crossings}.values():
-        held = [
+        source_versions = [
             version
-            for slot in behind.get(crossing.origin, ())
+            for slot in source_slots.get(crossing.origin, ())
             for version in core.coalitions.find_versions_in_slot(slot)
         ]
-        own = [
-            _summarize_version(there, there.holdings.get_governance() or governance, twin)
-            for there, twin in held
+        own_summaries = [
+            _summarize_version(
+                source_core, source_core.record_set.get_governance() or governance, source_version
+            )
+            for source_core, source_version in source_versions
         ]
-        inputs += own or [summarize_data(governance, crossing.asset or "", crossing.state, ())]
+        inputs += own_summaries or [summarize_data(governance, crossing.asset or "", crossing.state, ())]
     return sorted(dict.fromkeys(inputs), key=lambda data: data.asset)
 
 
@@ -147,59 +158,71 @@ def _summarize_version(
     core: CoalitionCore, governance: Governance, version: VerifiedRecord[MaterializationRecord] | None
 ) -> DataSummary:
     if version is None or version.header.governance is None:
-        return DataSummary("", (), (), (), is_known=False)
+        return DataSummary("", (), (), (), has_known_columns=False)
     names: Sequence[str] = version.body.content.columns
-    if not names and (permitted := find_permitted_partition(version.body, core.holdings.get)):
+    if not names and (permitted := find_permitted_partition(version.body, core.record_set.get)):
         names = permitted.list_allowed_columns()
     return summarize_data(governance, version.body.asset, version.header.governance, names)
 
 
 def describe_data(batches: Sequence[DataSummary], unknown: str = "") -> Iterator[str]:
     """Lines on each of few assets, or on many together. `unknown` is the line for versions without columns."""
-    of_asset: defaultdict[str, list[DataSummary]] = defaultdict(list)
+    by_asset: defaultdict[str, list[DataSummary]] = defaultdict(list)
     for batch in batches:
-        of_asset[batch.asset].append(batch)
-    for some in of_asset.values() if len(of_asset) <= words.ASSETS_MAX else [batches]:
-        unnamed = ["Data whose name is unknown to your node" for data in some if not data.asset]
-        named = words.join_items([words.format_assets(data.asset for data in some if data.asset), *unnamed])
-        owners = words.join_items(sorted({owner for data in some for owner in data.owners}))
-        classes = words.join_items(
-            map(words.mark_name, sorted({name for data in some for name in data.classes}))
+        by_asset[batch.asset].append(batch)
+    for summaries in by_asset.values() if len(by_asset) <= words.ASSETS_MAX else [batches]:
+        unnamed = ["Data whose name is unknown to your node" for data in summaries if not data.asset]
+        asset_names = words.join_items(
+            [words.format_assets(data.asset for data in summaries if data.asset), *unnamed]
         )
-        yield f"{named}: {classes or 'unclassified'} data owned by {owners or 'unknown members'}."
-        alike = defaultdict[tuple[bool, str], list[DataSummary]](list)
-        for data in sorted(some, key=lambda data: not data.is_known):
-            alike[data.is_known, data.limit if data.is_known else data.limit or unknown].append(data)
-        for (is_known, line), part in alike.items():
-            which = (
+        owners = words.join_items(sorted({owner for data in summaries for owner in data.owners}))
+        classes = words.join_items(
+            map(words.mark_name, sorted({name for data in summaries for name in data.classes}))
+        )
+        yield f"{asset_names}: {classes or 'unclassified'} data owned by {owners or 'unknown members'}."
+        by_limit = defaultdict[tuple[bool, str], list[DataSummary]](list)
+        for data in sorted(summaries, key=lambda data: not data.has_known_columns):
+            by_limit[
+                data.has_known_columns,
+                data.column_limit_message if data.has_known_columns else data.column_limit_message or unknown,
+            ].append(data)
+        for (is_known, line), part in by_limit.items():
+            prefix = (
                 f"For {words.format_assets(e.asset for e in part if e.asset) or 'some of the data'}: "
-                if len(alike) > 1
+                if len(by_limit) > 1
                 else ""
             )
             if line:
-                yield which + line
+                yield prefix + line
             yield from _describe_columns(part, "" if is_known else " that may be present")
 
 
-def _describe_columns(some: Sequence[DataSummary], perhaps: str) -> Iterator[str]:
+def _describe_columns(summaries: Sequence[DataSummary], qualifier: str) -> Iterator[str]:
     """A line for each class of columns, so that many columns without a class push no classed one out of the row."""
-    of_class: defaultdict[str, list[str]] = defaultdict(list)
-    replaced, guessed = dict[str, bool](), list[str]()
-    is_one_output = len({data.asset for data in some}) == 1 and some[0].limit == _ONLY_THESE
-    most = LISTED_MAX if is_one_output else words.NAMED_MAX
-    for data in some:
-        unclassed = {unescape_column_name(column): column for column, name in data.columns if not name}
-        guessed += (unclassed[column] for column in list_possibly_personal_columns(data.asset, unclassed))
+    by_class: defaultdict[str, list[str]] = defaultdict(list)
+    replaced, suspected_personal = dict[str, bool](), list[str]()
+    is_one_output = (
+        len({data.asset for data in summaries}) == 1
+        and summaries[0].column_limit_message == _FIXED_COLUMNS_MESSAGE
+    )
+    limit = LISTED_MAX if is_one_output else words.NAMES_MAX
+    for data in summaries:
+        unclassified = {unescape_column_name(column): column for column, name in data.columns if not name}
+        suspected_personal += (
+            unclassified[column] for column in list_possibly_personal_columns(data.asset, unclassified)
+        )
         for column, name in data.columns:
-            of_class[name] += [column] if column else []
+            by_class[name] += [column] if column else []
             replaced[column] = replaced.get(column, True) and column in data.replaced
-    for name in sorted(of_class, key=lambda name: (not name, name)):
-        others = "Unclassified columns" if len(of_class) > 1 else "Columns"
-        marked = (words.format_columns([c]) + (" (masked)" if replaced[c] else "") for c in of_class[name])
-        shown = words.join_items(marked, most)
-        yield f"{f'{words.mark_name(name)} columns' if name else others}{perhaps}: {shown or 'names unknown'}."
-    if guessed := [column for column in guessed if not replaced[column]]:
+    for name in sorted(by_class, key=lambda name: (not name, name)):
+        others = "Unclassified columns" if len(by_class) > 1 else "Columns"
+        column_labels = (
+            words.format_columns([c]) + (" (masked)" if replaced[c] else "") for c in by_class[name]
+        )
+        column_list = words.join_items(column_labels, limit)
+        yield f"{f'{words.mark_name(name)} columns' if name else others}{qualifier}: {column_list or 'names unknown'}."
+    if suspected_personal := [column for column in suspected_personal if not replaced[column]]:
         yield (
             "These columns are unclassified, but their names suggest personal data:"
-            f" {words.format_columns(guessed)}."
+            f" {words.format_columns(suspected_personal)}."
         )

@@ -44,81 +44,104 @@ from comity.protocol.bodies.execution import Claim, GroupEvaluation, Intent, Par
 from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.decision_inputs.governance_state import GovernanceState
-from comity.protocol.limits import LIFT_SET_MAX
+from comity.protocol.limits import UNBLOCK_SET_MAX
 from comity.protocol.pooling.records import EXTRACT_TYPE
 from comity.protocol.serialization.verified import VerifiedRecord, has_body_type
 
-FORESEEN_MAX: Final = 16
+CACHED_DRY_RUNS_MAX: Final = 16
 """Dry runs that are kept. Each open tab asks again at each event, and votes wait during a dry run."""
-_PREVIEW: Final = "preview/"
-_EXTRACTS: Final = "No tables are modified. The agent's SQL runs on temporary extracts of these tables."
-_KINDS: Final = {"person": "The person ", "agent": "The agent ", "automation": "The automated pipeline "}
+_PREVIEW_PREFIX: Final = "preview/"
+_EXTRACTS_NOTICE: Final = (
+    "No tables are modified. The agent's SQL runs on temporary extracts of these tables."
+)
+_REQUESTER_PREFIXES: Final = {
+    "person": "The person ",
+    "agent": "The agent ",
+    "automation": "The automated pipeline ",
+}
 
 
 def build_request_facts(core: CoalitionCore, intent_id: bytes) -> list[RequestFact]:
     """The facts of an intent; none if the intent or the governance is not held."""
-    intent = core.holdings.get(intent_id, Intent)
+    intent = core.record_set.get(intent_id, Intent)
     if intent is None:
         return []
     is_waiting = is_intent_open(core, intent)
-    governance = core.holdings.get_governance() if is_waiting else get_intent_governance(core, intent)
+    governance = core.record_set.get_governance() if is_waiting else get_intent_governance(core, intent)
     if governance is None:
         return []
-    read = summarize_inputs(core, governance, intent)
-    limits, readers = list[tuple[str, list[str]]](), list[tuple[str, tuple[str, ...]]]()
+    input_data = summarize_inputs(core, governance, intent)
+    limits, recipients = list[tuple[str, list[str]]](), list[tuple[str, tuple[str, ...]]]()
     # Many outputs are described together, but only those that go to the same recipients.
     written: dict[tuple[str, ...], list[DataSummary]] = {}
-    others = {
-        other: _get_permits_by_asset(other, twin)
-        for other, twin in list_linked_intents(core, intent.id)
+    other_permits = {
+        other: _get_permits_by_asset(other, linked_intent)
+        for other, linked_intent in list_linked_intents(core, intent.id)
         if other is not core
     }
     for group, state, permitted in _list_outputs_with_permits(core, governance, intent):
         permits = [(core, permitted)] if permitted else []
-        permits += [(e, also) for e, some in others.items() if permitted and (also := some.get(group.asset))]
-        data, gone = (
-            summarize_output(governance, group, state, permitted, read),
-            list_withheld_output_columns(permits, read),
+        permits += [
+            (e, other_permit)
+            for e, entries in other_permits.items()
+            if permitted and (other_permit := entries.get(group.asset))
+        ]
+        data, withheld_columns = (
+            summarize_output(governance, group, state, permitted, input_data),
+            list_withheld_output_columns(permits, input_data),
         )
-        data = replace(data, columns=tuple(column for column in data.columns if column[0] not in gone))
-        to = tuple(_describe_recipients(core, governance, intent, group, state))
-        written.setdefault(to, []).append(data)
+        data = replace(
+            data, columns=tuple(column for column in data.columns if column[0] not in withheld_columns)
+        )
+        recipient_lines = tuple(_describe_recipients(core, governance, intent, group, state))
+        written.setdefault(recipient_lines, []).append(data)
         limits.append(
             (
                 group.asset,
-                _describe_obligations([permit for _, permit in permits], gone, is_waiting=is_waiting),
+                _describe_obligations(
+                    [permit for _, permit in permits], withheld_columns, is_waiting=is_waiting
+                ),
             )
         )
-        readers.append((group.asset, to))
-    beside = words.join_items(
-        words.mark_name(other.name) for other, some in others.items() if not some or None in some.values()
+        recipients.append((group.asset, recipient_lines))
+    undecided_coalitions = words.join_items(
+        words.mark_name(other.name)
+        for other, entries in other_permits.items()
+        if not entries or None in entries.values()
     )
     realm = intent.header.realm
     preview = (
-        f" This request is for the preview {words.mark_name(realm.removeprefix(_PREVIEW))}, whose outputs are"
+        f" This request is for the preview {words.mark_name(realm.removeprefix(_PREVIEW_PREFIX))}, whose outputs are"
         " never used in production."
     )
     facts = {
         **describe_pooled_query(core, intent),
         "Requester": [_describe_requester(core, intent)],
         "Purpose": [
-            words.mark_name(intent.body.purpose) + (f".{preview}" if realm.startswith(_PREVIEW) else "")
+            words.mark_name(intent.body.purpose)
+            + (f".{preview}" if realm.startswith(_PREVIEW_PREFIX) else "")
         ],
-        "Data read": [*describe_data(read, "Your node has no record of its columns.")]
+        "Data read": [*describe_data(input_data, "Your node has no record of its columns.")]
         or ["The request does not list any inputs."],
         "Data written": _describe_extract_outputs(intent.body)
-        + [line for some in written.values() for line in describe_data(some)],
+        + [line for entries in written.values() for line in describe_data(entries)],
         "Withheld or masked": words.merge_asset_lines(limits)
-        + ([f"The rules of the coalition {beside} may withhold more."] if beside else []),
+        + (
+            [f"The rules of the coalition {undecided_coalitions} may withhold more."]
+            if undecided_coalitions
+            else []
+        ),
         "Recipients": [
-            *words.merge_asset_lines(readers),
+            *words.merge_asset_lines(recipients),
             (
                 f"Comity cannot tell who has access to the storage at {intent.member} or what else the code"
                 " sends out."
             ),
         ],
         "Code": describe_code_authorship(core, intent),
-        "Changes since the last approval": describe_changes_since_approval(core, governance, intent, read),
+        "Changes since the last approval": describe_changes_since_approval(
+            core, governance, intent, input_data
+        ),
     }
     return [{"label": label, "lines": words.to_api_segments(lines)} for label, lines in facts.items()]
 
@@ -133,15 +156,19 @@ def _describe_extract_outputs(intent: Intent) -> list[str]:
                 " modify the table."
             )
         ]
-    return [_EXTRACTS] if all(get_extract_source(group.asset) for group in intent.classes) else []
+    return [_EXTRACTS_NOTICE] if all(get_extract_source(group.asset) for group in intent.classes) else []
 
 
 def _describe_requester(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
-    chain = [link.body for link in get_credential_chain(intent.body.credential, core.holdings)]
+    chain = [link.body for link in get_credential_chain(intent.body.credential, core.record_set)]
     kind = chain[0].subject_kind if chain and chain[0].subject == intent.body.requester else ""
-    who = _KINDS.get(kind, "")
-    above = words.join_items(words.format_subject(link.subject) for link in chain[1:] if kind)
-    return who + words.format_subject(intent.body.requester) + (f", on behalf of {above}." if above else ".")
+    prefix = _REQUESTER_PREFIXES.get(kind, "")
+    delegators = words.join_items(words.format_subject(link.subject) for link in chain[1:] if kind)
+    return (
+        prefix
+        + words.format_subject(intent.body.requester)
+        + (f", on behalf of {delegators}." if delegators else ".")
+    )
 
 
 def _list_outputs_with_permits(
@@ -153,32 +180,44 @@ def _list_outputs_with_permits(
         find_latest_decision(core, intent),
         find_own_vote(core, intent.id),
     )
-    judged = vote.body.judgements if vote is not None else ()
+    evaluations = vote.body.judgements if vote is not None else ()
     claims = decision.body.claims if has_body_type(decision, Permit) else ()
     # A vote under older rules says nothing about those in force.
     is_current = vote is not None and vote.body.epoch == governance.epoch.id and is_intent_open(core, intent)
     if vote is not None and is_current and not find_missing_vote_dependencies(core, vote):
-        judged = _evaluate_with_needs_met(core, vote.id) or judged
+        evaluations = _evaluate_with_needs_met(core, vote.id) or evaluations
         claims = tuple(
-            Claim(index, part.outcome.mode, part.outcome.extent, part.state, part.outcome.obligations)
-            for index, part in enumerate(judged)
-            if part.outcome.mode.rank >= OutcomeKind.RESTRICT.rank
+            Claim(
+                index,
+                evaluation.outcome.mode,
+                evaluation.outcome.extent,
+                evaluation.state,
+                evaluation.outcome.obligations,
+            )
+            for index, evaluation in enumerate(evaluations)
+            if evaluation.outcome.mode.rank >= OutcomeKind.RESTRICT.rank
         )
     permitted = {
         e.claim.index: e
         for e in list_permitted_groups(intent.body, (c for c in claims if c.index < len(groups)))
     }
-    states = dict(enumerate(part.state for part in judged)) | {i: e.claim.state for i, e in permitted.items()}
-    bare = GovernanceState(0, intent.header.realm, (intent.member,), intent.body.purpose, 0)
+    states = dict(enumerate(evaluation.state for evaluation in evaluations)) | {
+        i: e.claim.state for i, e in permitted.items()
+    }
+    default_state = GovernanceState(0, intent.header.realm, (intent.member,), intent.body.purpose, 0)
     return [
-        (group, states.get(i) or _add_policy_data_classes(governance, group.asset, bare), permitted.get(i))
+        (
+            group,
+            states.get(i) or _add_policy_data_classes(governance, group.asset, default_state),
+            permitted.get(i),
+        )
         for i, group in enumerate(groups)
     ]
 
 
 def _get_permits_by_asset(core: CoalitionCore, intent_id: bytes) -> dict[str, PermittedGroup | None]:
     """By output: what another coalition of the writer's node permits, or would permit."""
-    intent, governance = core.holdings.get(intent_id, Intent), core.holdings.get_governance()
+    intent, governance = core.record_set.get(intent_id, Intent), core.record_set.get_governance()
     outputs = (
         _list_outputs_with_permits(core, governance, intent)
         if intent is not None and governance is not None
@@ -189,27 +228,32 @@ def _get_permits_by_asset(core: CoalitionCore, intent_id: bytes) -> dict[str, Pe
 
 def _add_policy_data_classes(governance: Governance, asset: str, state: GovernanceState) -> GovernanceState:
     """A state with the data classes that the policies of a coalition give to an asset, if they give any."""
-    classes = {rule.data_class for bundle in governance.bundles if (rule := bundle.find_asset_rule(asset))}
+    classes = {rule.data_class for bundle in governance.policies if (rule := bundle.find_asset_rule(asset))}
     return msgspec.structs.replace(state, data_classes=tuple(sorted(classes or state.data_classes)))
 
 
-@lru_cache(maxsize=FORESEEN_MAX)
+@lru_cache(maxsize=CACHED_DRY_RUNS_MAX)
 def _evaluate_with_needs_met(core: CoalitionCore, vote_id: bytes) -> tuple[GroupEvaluation, ...]:
     """The judgement of a vote's case if its needs were met, and the further needs that show only then."""
-    vote = core.holdings.get(vote_id, Vote)
-    case: EvaluationContext | None = rebuild_evaluation_context(core, vote) if vote is not None else None
-    if vote is None or case is None:
+    vote = core.record_set.get(vote_id, Vote)
+    context: EvaluationContext | None = rebuild_evaluation_context(core, vote) if vote is not None else None
+    if vote is None or context is None:
         return ()
-    judged = vote.body.judgements
-    for _ in range(LIFT_SET_MAX):
+    evaluations = vote.body.judgements
+    for _ in range(UNBLOCK_SET_MAX):
         granted = merge_assumed(
-            case.granted, assume_needs_met(need for part in judged for need in part.outcome.needs)
+            context.assumed_needs,
+            assume_needs_met(need for evaluation in evaluations for need in evaluation.outcome.needs),
         )
-        again = evaluate_vote_request(replace(case, granted=granted)) if granted != case.granted else None
-        if not isinstance(again, Evaluation):
+        reevaluation = (
+            evaluate_vote_request(replace(context, assumed_needs=granted))
+            if granted != context.assumed_needs
+            else None
+        )
+        if not isinstance(reevaluation, Evaluation):
             break
-        judged, case = again.classes, replace(case, granted=granted)
-    return judged
+        evaluations, context = reevaluation.classes, replace(context, assumed_needs=granted)
+    return evaluations
 
 
 def _describe_obligations(
@@ -223,13 +267,15 @@ def _describe_obligations(
         )
         return [unknown if is_waiting else "Your node has no record of a permit for this output."]
     terms = (term for permit in permits for term in permit.claim.obligations)
-    duties = [convert_obligation_to_reason(term).message or words.mark_name(term.code) for term in terms]
+    obligations = [convert_obligation_to_reason(term).message or words.mark_name(term.code) for term in terms]
     if any(permit.group.listed and permit.group.columns for permit in permits):
-        duties.insert(0, "drop every column that is not on the export's allowlist")
+        obligations.insert(0, "drop every column that is not on the export's allowlist")
     if withheld:
-        duties.insert(0, f"drop {words.format_columns(withheld)}")
+        obligations.insert(0, f"drop {words.format_columns(withheld)}")
     must, nothing = ("would have to", "Nothing would be") if is_waiting else ("must", "Nothing needs to be")
-    return [f"The step {must} {duty}." for duty in duties] or [f"{nothing} withheld or masked."]
+    return [f"The step {must} {obligation}." for obligation in obligations] or [
+        f"{nothing} withheld or masked."
+    ]
 
 
 def _describe_recipients(
@@ -249,26 +295,33 @@ def _describe_recipients(
     if get_extract_source(group.asset):
         yield f"{words.format_subject(intent.body.requester)} can query the data and pass the results on."
         return
-    if intent.header.realm == f"{_PREVIEW}dry_run":
+    if intent.header.realm == f"{_PREVIEW_PREFIX}dry_run":
         yield "No one. The result is checked and then deleted."
         return
     yield f"{writer} stores the output."
-    beside = [
-        other.holdings.get_governance() for other in core.coalitions.list_active_cores() if other is not core
+    other_governances = [
+        other.record_set.get_governance()
+        for other in core.coalitions.list_active_cores()
+        if other is not core
     ]
     others = [
-        e for e in beside if writer == core.identity.member and e is not None and e.is_governed(group.asset)
+        e
+        for e in other_governances
+        if writer == core.identity.member and e is not None and e.is_governed(group.asset)
     ]
-    ruled = [
-        ([b.policy for b in e.bundles], _add_policy_data_classes(e, group.asset, state))
+    policies_and_states = [
+        ([b.policy for b in e.policies], _add_policy_data_classes(e, group.asset, state))
         for e in (governance, *others)
     ]
     partners = sorted(
         {member for rules in (governance, *others) for member in rules.epoch.members} - {writer}
     )
-    after: dict[str, list[str]] = {}
+    members_by_condition: dict[str, list[str]] = {}
     for member in partners:
-        releases = [get_release_terms(policies, classed, member) for policies, classed in ruled]
+        releases = [
+            get_release_terms(policies, classified_state, member)
+            for policies, classified_state in policies_and_states
+        ]
         if not any(release.withheld for release in releases):
             roles = words.join_items(
                 words.mark_name(name) for release in releases for name in release.approvals
@@ -276,11 +329,15 @@ def _describe_recipients(
             is_each = any(release.each_version for release in releases)
             what = f"of each version by a person at {writer}" if is_each else "of the copies"
             needs = f", subject to separate approval {what} (authority class {roles})" if roles else ""
-            after.setdefault(needs, []).append(member)
-    for needs, members in after.items():
+            members_by_condition.setdefault(needs, []).append(member)
+    for needs, members in members_by_condition.items():
         yield f"The rules allow {words.join_items(members)} to receive a copy{needs}."
-    if partners and not after:
+    if partners and not members_by_condition:
         yield "The rules do not allow any other member to receive a copy."
     owners = [owner for owner in state.owners if owner != writer]
-    if after and owners and any(policy.releases for policies, _ in ruled for policy in policies):
+    if (
+        members_by_condition
+        and owners
+        and any(policy.releases for policies, _ in policies_and_states for policy in policies)
+    ):
         yield f"Copies also require consent from these other owners: {words.join_items(owners)}."

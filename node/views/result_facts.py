@@ -29,7 +29,7 @@ from comity.node.derived_state.results import VersionRecord, is_delivered
 from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.derived_state.versions import get_version_record, list_records_across_coalitions
 from comity.node.messages.coded_reasons import convert_obligation_to_reason
-from comity.node.messages.pooled import PADDED
+from comity.node.messages.pooled import PADDED_CONTENT_DESCRIPTIONS
 from comity.node.store.head_names import build_head_name
 from comity.node.views import fact_formatting as words
 from comity.node.views.pooled_query_facts import describe_pooled_query
@@ -51,7 +51,7 @@ def get_result_details(core: CoalitionCore, name: str) -> ResultDetails:
     """The result with an id, or the newest version of an asset.
 
     Raises:
-        Refused: as `target_of` and `results_of`.
+        Refused: as `resolve_record_id` and `list_version_copy_statuses`.
     """
     version = get_version_record(core, resolve_record_id(core, name))
     results, governance, body = (
@@ -59,27 +59,27 @@ def get_result_details(core: CoalitionCore, name: str) -> ResultDetails:
         require_governance(core),
         version.body,
     )
-    state, intent = version.header.governance, core.holdings.get(body.intent, Intent)
-    part = f", partition {words.mark_name(body.partition)}" if body.partition else ""
+    state, intent = version.header.governance, core.record_set.get(body.intent, Intent)
+    partition_text = f", partition {words.mark_name(body.partition)}" if body.partition else ""
     rows = f"{body.content.rows:,} rows, " if body.content.columns else ""
     written = [summarize_data(governance, body.asset, state, body.content.columns)] if state else []
-    read = summarize_inputs(core, governance, intent) if intent else []
+    input_data = summarize_inputs(core, governance, intent) if intent else []
     unknown = "The columns are not recorded."
-    content = PADDED.get(body.content.media_type, f"{rows}{body.content.size:,} bytes")
+    content = PADDED_CONTENT_DESCRIPTIONS.get(body.content.media_type, f"{rows}{body.content.size:,} bytes")
     question = describe_pooled_query(core, intent) if intent else {}
     facts = {
         **question,
         "Result": [
-            f"Version {body.generation} of {words.format_assets([body.asset])}{part}: {content}.",
+            f"Version {body.generation} of {words.format_assets([body.asset])}{partition_text}: {content}.",
             *_describe_newer_version(core, version),
             *_describe_unsalted_digest(core, version),
         ],
         "Recipients": [_describe_recipient(core, result) for result in results],
         "Purpose": [words.mark_name(state.purpose)] if state else [],
         "Contents": [*describe_data(written, unknown)],
-        "Withheld or masked": [*dict.fromkeys(_describe_obligations(core, version, read))]
+        "Withheld or masked": [*dict.fromkeys(_describe_obligations(core, version, input_data))]
         or ["No rule required anything to be withheld or masked."],
-        "Data read": [*describe_data(read, unknown)],
+        "Data read": [*describe_data(input_data, unknown)],
         "Code": describe_code_authorship(core, intent) if intent else [],
     }
     if question:
@@ -87,7 +87,7 @@ def get_result_details(core: CoalitionCore, name: str) -> ResultDetails:
         del facts["Withheld or masked"], facts["Code"]
     if is_site_response_asset(body.asset):
         # An offered file has no version that could be described.
-        known = [data for data in read if data.asset]
+        known = [data for data in input_data if data.asset]
         facts["Data read"] = ["The table that your site offers.", *describe_data(known, unknown)]
     return {
         "version": version.id.hex(),
@@ -104,7 +104,7 @@ def _describe_newer_version(core: CoalitionCore, version: VersionRecord) -> Iter
         for head in core.store.list_heads(*slot, coalition=core.coalition)
         for e in iter_partition_copy_statuses(core, head)
     )
-    newest = next((result.made.body.generation for result in results if result.state == "waiting"), 0)
+    newest = next((result.version.body.generation for result in results if result.state == "waiting"), 0)
     if newest > version.body.generation:
         yield f"Version {newest} is newer and is also awaiting approval."
 
@@ -116,7 +116,7 @@ def _describe_unsalted_digest(core: CoalitionCore, version: VersionRecord) -> It
         "The digest is not salted, so any member can use it to confirm a guess about the content, even if"
         " you decline."
     )
-    if core.holdings.edition < Edition.FIFTH:
+    if core.record_set.edition < Edition.FIFTH:
         yield f"To salt the digests of new versions, upgrade the coalition {format_upgrade_hint(core.name)}"
 
 
@@ -124,8 +124,8 @@ def _describe_other_members(core: CoalitionCore, version: VersionRecord) -> str:
     """The readers of a shared location. A member that joins later can read it, too."""
     members = {
         member
-        for holder, _ in list_records_across_coalitions(core, version)
-        for member in holder.holdings.epoch.members
+        for coalition_core, _ in list_records_across_coalitions(core, version)
+        for member in coalition_core.record_set.epoch.members
     }
     others = words.join_items(sorted(members - {core.identity.member}))
     return f"other member (currently {others or 'none'})"
@@ -135,15 +135,20 @@ def _get_display_state(core: CoalitionCore, result: CopyStatus) -> str:
     """A result that its recipient may fetch is only approved until the first fetch."""
     if result.state != "copied":
         return result.state
-    return "copied" if is_delivered(core, result.made, result.to) else "approved"
+    return "copied" if is_delivered(core, result.version, result.recipient) else "approved"
 
 
 def _describe_recipient(core: CoalitionCore, result: CopyStatus) -> str:
-    who = f"Every {_describe_other_members(core, result.made)}" if result.to == EVERYBODY else result.to
+    who = (
+        f"Every {_describe_other_members(core, result.version)}"
+        if result.recipient == EVERYBODY
+        else result.recipient
+    )
     missing = [
-        f"approval from the authority class {words.mark_name(role)}" for role in result.lacks.approvals
+        f"approval from the authority class {words.mark_name(role)}"
+        for role in result.missing_approvals.approvals
     ]
-    missing += (f"consent from {owner}" for owner in result.lacks.owners)
+    missing += (f"consent from {owner}" for owner in result.missing_approvals.owners)
     if result.state == "waiting" and not missing:
         return f"{who} cannot receive a copy yet: {'; '.join(cause.message for cause in result.causes)}."
     return {
@@ -154,27 +159,36 @@ def _describe_recipient(core: CoalitionCore, result: CopyStatus) -> str:
 
 
 def _describe_obligations(
-    core: CoalitionCore, version: VersionRecord, read: Sequence[DataSummary]
+    core: CoalitionCore, version: VersionRecord, input_data: Sequence[DataSummary]
 ) -> Iterator[str]:
     """The duties of the step in all coalitions that have decided on the version."""
     records = list_records_across_coalitions(core, version)
     permits = [
-        (e, output) for e, twin in records if (output := find_permitted_partition(twin.body, e.holdings.get))
+        (e, output)
+        for e, linked_version in records
+        if (output := find_permitted_partition(linked_version.body, e.record_set.get))
     ]
-    own = [term for _, permit in permits for term in permit.claim.obligations]
-    withheld = list_withheld_output_columns(permits, read)
-    if counted := [twin.body for _, twin in records if twin.body.returned]:
+    own_obligations = [term for _, permit in permits for term in permit.claim.obligations]
+    withheld = list_withheld_output_columns(permits, input_data)
+    if reporting_bodies := [
+        linked_version.body for _, linked_version in records if linked_version.body.returned
+    ]:
         # A permit also withholds columns that the step's table did not have.
         withheld = list(
-            dict.fromkeys(unescape_column_name(name) for body in counted for name in body.withheld)
+            dict.fromkeys(unescape_column_name(name) for body in reporting_bodies for name in body.withheld)
         )
     if withheld:
         yield f"The step was required to drop {words.format_columns(withheld)}."
     if any(permit.group.listed and permit.group.columns for _, permit in permits):
         yield "The step was required to drop every column that is not on the export's allowlist."
-    terms = [term for _, twin in records if (state := twin.header.governance) for term in state.restrictions]
+    terms = [
+        term
+        for _, linked_version in records
+        if (state := linked_version.header.governance)
+        for term in state.restrictions
+    ]
     for term in terms:
-        step = "The step" if term in own else "An earlier step"
+        step = "The step" if term in own_obligations else "An earlier step"
         yield f"{step} was required to {convert_obligation_to_reason(term).message or term.code}."
     if any(term.code in ("min_count", "min_group_rows") for term in terms):
         yield (
@@ -183,7 +197,7 @@ def _describe_obligations(
         )
 
 
-def get_result_for_web_ui(core: CoalitionCore, name: str, public: str) -> dict[str, Any]:
+def get_result_for_web_ui(core: CoalitionCore, name: str, public_key: str) -> dict[str, Any]:
     """A result for the page: also its signed record, the answers for each recipient, and a key's credentials for it."""
     details = get_result_details(core, name)
     version, governance = (
@@ -192,12 +206,12 @@ def get_result_for_web_ui(core: CoalitionCore, name: str, public: str) -> dict[s
     )
     copies = [
         {
-            "to": result.to,
+            "to": result.recipient,
             "named": f"every {_describe_other_members(core, version)}"
-            if result.to == EVERYBODY
-            else result.to,
+            if result.recipient == EVERYBODY
+            else result.recipient,
             "state": _get_display_state(core, result),
-            "lacks": result.lacks.approvals,
+            "lacks": result.missing_approvals.approvals,
             "answers": [
                 {
                     "record": record.id.hex(),
@@ -205,7 +219,7 @@ def get_result_for_web_ui(core: CoalitionCore, name: str, public: str) -> dict[s
                     **summarize_record_author(core, record),
                 }
                 for record, classes in iter_copy_decisions(
-                    core.holdings, governance, version, result.to, core.clock.now()
+                    core.record_set, governance, version, result.recipient, core.clock.now()
                 )
                 if classes
             ],
@@ -213,9 +227,14 @@ def get_result_for_web_ui(core: CoalitionCore, name: str, public: str) -> dict[s
         for result in list_version_copy_statuses(core, version)
     ]
     credentials = [
-        {"credential": held.id.hex(), "member": held.member, "subject": held.body.subject, "classes": classes}
-        for held in (find_credentials_for_key(core, public) if public else ())
-        if (classes := list_viewer_authority_classes(core, version, held))
+        {
+            "credential": credential.id.hex(),
+            "member": credential.member,
+            "subject": credential.body.subject,
+            "classes": classes,
+        }
+        for credential in (find_credentials_for_key(core, public_key) if public_key else ())
+        if (classes := list_viewer_authority_classes(core, version, credential))
     ]
     record = base64.b64encode(version.record.to_bytes()).decode()
     return {

@@ -22,7 +22,7 @@ from comity.attestation.state_machines.releases import (
 )
 from comity.node.access_checks.authorization import iter_unmet_conditions
 from comity.node.access_checks.copy_status import build_copy_request, list_copy_blockers
-from comity.node.client.export_schemas import REVIEW
+from comity.node.client.export_schemas import REVIEW_COMMAND
 from comity.node.client.share_schemas import Share, ShareRecipient, ShareState
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import resolve_effective_head
@@ -30,7 +30,11 @@ from comity.node.core.peers import PeerConnection
 from comity.node.derived_state.assets import format_local_asset_name, is_asset_governed, require_governance
 from comity.node.derived_state.exports import get_column_allowlist
 from comity.node.derived_state.results import VersionRecord, is_copied
-from comity.node.derived_state.shares import RETURN_A_TABLE, build_missing_file_cause, get_transfer_media_type
+from comity.node.derived_state.shares import (
+    RETURN_TABLE_HINT,
+    build_missing_file_cause,
+    get_transfer_media_type,
+)
 from comity.node.derived_state.unconfirmed_restore import (
     build_unconfirmed_restore_error,
     convert_error_to_cause,
@@ -40,15 +44,15 @@ from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.shared_files import SharedFileStore
 from comity.node.views.uses import iter_record_batches
 from comity.protocol.bodies.execution import MaterializationRecord, Permit, ShareRelease
-from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
+from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
 from comity.protocol.exchange.sealing import compute_key_release_subject
 from comity.protocol.serialization.identifiers import get_member_id
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
 RECORDS_READ_MAX: Final = 1_000
 """The newest records of an asset's fetches that are read. `comity uses` reads all."""
-FETCHES_SINCE: Final = (0, 5)
-READS_TERMS_SINCE: Final = (0, 6)
+FETCH_MIN_VERSION: Final = (0, 5)
+SHARE_TERMS_MIN_VERSION: Final = (0, 6)
 
 
 def format_relay_disabled_message(member: str, relay: str) -> str:
@@ -60,7 +64,7 @@ def format_relay_disabled_message(member: str, relay: str) -> str:
 
 
 def get_share_state(
-    core: CoalitionCore, files: SharedFileStore, asset: str, seen: Mapping[str, PeerConnection]
+    core: CoalitionCore, files: SharedFileStore, asset: str, connections: Mapping[str, PeerConnection]
 ) -> ShareState:
     share = core.shares.get(asset)
     if share is None:
@@ -72,27 +76,27 @@ def get_share_state(
             fetched.get(member) or ShareRecipient(member, []),
             missing=[
                 *_list_recipient_blockers(core, asset, newest, member),
-                *_iter_relay_blockers(member, seen),
+                *_iter_relay_blockers(member, connections),
             ],
             warnings=list(_check_recipient_software(core, member, share)),
         )
         for member in share.to
     ]
-    lists = {
+    allowlists = {
         other: get_column_allowlist(other, asset)
         for other in core.coalitions.list_active_cores()
         if is_asset_governed(other, asset)
     }
-    closed = [listed for listed in lists.values() if listed is not None]
+    closed = [allowlist for allowlist in allowlists.values() if allowlist is not None]
     columns = newest.body.content.columns if newest is not None else ()
     if closed:
-        columns = tuple(name for name in closed[0] if all(name in listed for listed in closed))
+        columns = tuple(name for name in closed[0] if all(name in allowlist for allowlist in closed))
     has_file = newest is not None and files.get_version_path(newest.body).exists()
     missing = [
         f"the policy of {other.name} has no column allowlist for this asset. Run its step once, then run"
-        f" `{REVIEW} --coalition {quote_for_shell(other.name)}`"
-        for other, listed in lists.items()
-        if listed == ()
+        f" `{REVIEW_COMMAND} --coalition {quote_for_shell(other.name)}`"
+        for other, allowlist in allowlists.items()
+        if allowlist == ()
     ]
     if newest is not None and not has_file:
         missing += _explain_missing_file(newest, share.since)
@@ -100,9 +104,9 @@ def get_share_state(
         missing.append(
             "the asset is in audit mode, so its versions are not recorded. See `comity audit-mode`"
         )
-    if core not in lists:
+    if core not in allowlists:
         missing.append(f"the policy of {core.name} no longer covers {format_local_asset_name(core, asset)}")
-    if core.restored.find_unconfirmed_restore() is not None:
+    if core.restore_state.find_unconfirmed_restore() is not None:
         missing.append(
             convert_error_to_cause(
                 build_unconfirmed_restore_error(core, "the share may have been stopped since then")
@@ -132,9 +136,9 @@ def _check_recipient_software(core: CoalitionCore, member: str, share: Share) ->
             f"{member} has not reported its Comity version since this node started. It needs at least Comity"
             " 0.5.0 to fetch a share and 0.6.0 to enforce a recipient list."
         )
-    elif oldest < FETCHES_SINCE:
+    elif oldest < FETCH_MIN_VERSION:
         yield f"{member} runs Comity 0.4.0 or earlier, which cannot fetch a share. Ask it to upgrade."
-    elif oldest < READS_TERMS_SINCE:
+    elif oldest < SHARE_TERMS_MIN_VERSION:
         if share.is_restricted:
             yield (
                 f"{member} runs Comity 0.5.0, which ignores the recipient list and can pass the data on without your"
@@ -154,11 +158,11 @@ def _explain_missing_file(version: VersionRecord, since: int) -> list[str]:
         return []
     if version.header.at > since:
         return [build_missing_file_cause(version.body).message]
-    if content.media_type.endswith(OLDER_ROWS) or not content.columns:
+    if content.media_type.endswith(OLDER_ROWS_SUFFIX) or not content.columns:
         return [
             (
                 "the latest version may not be a complete table returned by its step. In that case,"
-                f" {RETURN_A_TABLE}"
+                f" {RETURN_TABLE_HINT}"
             )
         ]
     return []
@@ -168,14 +172,14 @@ def _find_latest_version(core: CoalitionCore, asset: str) -> VersionRecord | Non
     """The version that was recorded last, in any partition, or the one that counts in its place."""
     heads = {head.actuation: head for head in core.store.list_heads(asset, coalition=core.coalition)}
     records = sorted(core.store.get(heads), key=lambda record: record.header.at)
-    head = resolve_effective_head(core.holdings, heads[records[-1].id]) if records else None
-    return core.holdings.get(head.actuation, MaterializationRecord) if head is not None else None
+    head = resolve_effective_head(core.record_set, heads[records[-1].id]) if records else None
+    return core.record_set.get(head.actuation, MaterializationRecord) if head is not None else None
 
 
 def _list_recipient_blockers(
     core: CoalitionCore, asset: str, newest: VersionRecord | None, member: str
 ) -> list[str]:
-    if member not in core.holdings.epoch.members:
+    if member not in core.record_set.epoch.members:
         return [f"{member} is no longer a member of {core.name}"]
     if newest is None:
         return [
@@ -195,17 +199,19 @@ def _predict_release_needs(core: CoalitionCore, asset: str, member: str) -> Rele
     """The needs of a first version, by the classes of the asset's entries. Its inputs may add others."""
     governance = require_governance(core)
     classes = sorted({rule.data_class for rule in governance.list_asset_rules(asset)})
-    terms = get_release_terms_for_classes((bundle.policy for bundle in governance.bundles), classes, member)
-    agreed = iter_valid_release_approvals(
-        core.holdings, core.holdings.list_by_subject(compute_release_subject(asset)), core.clock.now()
+    terms = get_release_terms_for_classes((bundle.policy for bundle in governance.policies), classes, member)
+    agreement_records = iter_valid_release_approvals(
+        core.record_set, core.record_set.list_by_subject(compute_release_subject(asset)), core.clock.now()
     )
-    is_approved = any(record.body.parameters.get(MEMBER) in (member, EVERYBODY) for record in agreed)
+    is_approved = any(
+        record.body.parameters.get(MEMBER) in (member, EVERYBODY) for record in agreement_records
+    )
     approvals = terms.each_version if is_approved else terms.approvals
     return ReleaseNeeds(terms.withheld, approvals, each_version=terms.each_version)
 
 
-def _iter_relay_blockers(member: str, seen: Mapping[str, PeerConnection]) -> Iterator[str]:
-    for node, connection in seen.items():
+def _iter_relay_blockers(member: str, connections: Mapping[str, PeerConnection]) -> Iterator[str]:
+    for node, connection in connections.items():
         if get_member_id(node) == member and connection.is_relay_unwilling:
             yield format_relay_disabled_message(member, get_member_id(connection.relay))
 
@@ -217,18 +223,18 @@ def _find_last_fetches(core: CoalitionCore, asset: str) -> dict[str, ShareRecipi
         iter_record_batches(partial(core.store.list_rows_by_subject, compute_key_release_subject(asset)))
     )
     for row in reversed(deque(rows, RECORDS_READ_MAX)):
-        given = (
+        release = (
             row.read_body(ShareRelease)
             if (row.kind, row.member) == ("share_release", core.identity.member)
             else None
         )
-        if given is None or not given.files:
+        if release is None or not release.files:
             continue
-        permit = core.holdings.get(given.permit, Permit)
-        member = permit.member if permit is not None else get_member_id(given.to or "")
+        permit = core.record_set.get(release.permit, Permit)
+        member = permit.member if permit is not None else get_member_id(release.to or "")
         if member in last:
             continue
-        for version in core.holdings.get_all(given.versions[-1:], MaterializationRecord):
+        for version in core.record_set.get_all(release.versions[-1:], MaterializationRecord):
             body = version.body
             last[member] = ShareRecipient(
                 member, [], version.id.hex(), body.generation, body.partition, row.at

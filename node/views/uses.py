@@ -23,9 +23,9 @@ from comity.attestation.state_machines.releases import (
     is_fetch_permission_only,
     list_copy_approval_ids,
 )
-from comity.node.client.governance_schemas import EVERYBODY
+from comity.node.client.governance_schemas import ALL_MEMBERS
 from comity.node.client.problems import build_not_found_error, format_truncated_list
-from comity.node.client.result_preview_schemas import LOOKED
+from comity.node.client.result_preview_schemas import PREVIEW_CLAIM
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import compute_crossing_key
 from comity.node.derived_state.approvers import get_signer_name
@@ -33,7 +33,7 @@ from comity.node.derived_state.assets import format_local_asset_name, resolve_as
 from comity.node.derived_state.audit_mode_outcomes import decode_audit_mode_outcome
 from comity.node.derived_state.record_lookup import resolve_record_id
 from comity.node.derived_state.versions import list_records_across_coalitions
-from comity.node.messages.version_states import NOT_REACHED
+from comity.node.messages.version_states import DELETION_LIMITS_MESSAGE
 from comity.node.store.rows import RecordRow, iter_pages
 from comity.node.views.key_holders import KeyHolderCollector
 from comity.protocol.bodies.contradictions import get_version_slot
@@ -66,15 +66,15 @@ if TYPE_CHECKING:
         ResultPreviewEntry,
     )
 
-_OF_OTHERS: Final = (
+_PARTNER_COPIES_NOTICE: Final = (
     "This list may not include all copies of other members' versions. Only the member that wrote a version"
     " has the complete list."
 )
 LISTED_MAX: Final = 1_000
 """Uses in one answer, and copies: more than people look through, and a few hundred kilobytes."""
-PORTION: Final = 1_000
+BATCH_SIZE: Final = 1_000
 """The number of records to read before other work gets its turn: some hundredths of a second of the worker's thread."""
-WEIGHED_TOGETHER: Final = 32
+REPORTED_BATCH_SIZE: Final = 32
 """The same for versions with reports. Their records are verified again."""
 
 
@@ -95,24 +95,24 @@ class _UsesTarget:
 
     asset: str
     partition: str = ""
-    wanted: frozenset[bytes] | None = None
+    version_ids: frozenset[bytes] | None = None
 
     def includes_any(self, versions: Iterable[bytes]) -> bool:
-        return self.wanted is None or not self.wanted.isdisjoint(versions)
+        return self.version_ids is None or not self.version_ids.isdisjoint(versions)
 
 
 def _resolve_target(core: CoalitionCore, name: str) -> Generator[None, None, _UsesTarget]:
     """Find what a name stands for, in the way of `comity lineage`.
 
     Raises:
-        Refused: as `target_of`, or the id is not that of a version.
+        Refused: as `resolve_record_id`, or the id is not that of a version.
     """
     path, partition = parse_asset_partition(name)
     asset = resolve_asset_id(core, path)
-    known = next(_iter_version_batches(core, asset), None)
-    if known and not partition:
+    first_batch = next(_iter_version_batches(core, asset), None)
+    if first_batch and not partition:
         return _UsesTarget(asset)
-    if known and partition:
+    if first_batch and partition:
         ids: set[bytes] = set()
         for page in _iter_version_batches(core, asset):
             ids |= {
@@ -130,7 +130,7 @@ def _resolve_target(core: CoalitionCore, name: str) -> Generator[None, None, _Us
     ):
         return _UsesTarget(asset)
     target = resolve_record_id(core, name)
-    record = core.holdings.get(target)
+    record = core.record_set.get(target)
     if record is None or not isinstance(record.body, MaterializationRecord):
         kind = record.header.kind if record is not None else ""
         missing = f"This node has no record with the ID {target.hex()}."
@@ -140,7 +140,7 @@ def _resolve_target(core: CoalitionCore, name: str) -> Generator[None, None, _Us
 
 def _is_offered_file(core: CoalitionCore, asset: str) -> bool:
     """Whether the newest request for an asset was to read a file that is offered under its name."""
-    newest = core.holdings.get_all(core.store.find_intent_ids(core.coalition, asset=asset, limit=1), Intent)
+    newest = core.record_set.get_all(core.store.find_intent_ids(core.coalition, asset=asset, limit=1), Intent)
     groups = (group for intent in newest for group in intent.body.classes)
     return any((group.asset, group.media_type) == (asset, EXTRACT_TYPE) for group in groups)
 
@@ -150,7 +150,7 @@ def _iter_version_batches(core: CoalitionCore, asset: str) -> Iterator[list[Reco
 
 
 def iter_record_batches(query: Callable[[int, int], list[RecordRow]]) -> Iterator[list[RecordRow]]:
-    return iter_pages(query, PORTION)
+    return iter_pages(query, BATCH_SIZE)
 
 
 def _iter_partner_copies(
@@ -176,13 +176,21 @@ def _iter_partner_copies(
 
 def _list_copy_approvers(core: CoalitionCore, version: bytes, copy: Observation) -> list[str]:
     """The people whose approvals of a version the record of its copy names."""
-    named = list_copy_approval_ids(copy)
-    record = core.holdings.get(version, MaterializationRecord) if named else None
+    approval_ids = list_copy_approval_ids(copy)
+    record = core.record_set.get(version, MaterializationRecord) if approval_ids else None
     records = list_records_across_coalitions(core, record) if record is not None else []
     about = (
-        (holder, answer) for holder, twin in records for answer in holder.holdings.list_by_subject(twin.id)
+        (coalition_core, approval)
+        for coalition_core, linked_version in records
+        for approval in coalition_core.record_set.list_by_subject(linked_version.id)
     )
-    return sorted({get_signer_name(holder, answer) for holder, answer in about if answer.id.hex() in named})
+    return sorted(
+        {
+            get_signer_name(coalition_core, approval)
+            for coalition_core, approval in about
+            if approval.id.hex() in approval_ids
+        }
+    )
 
 
 def _iter_previews(core: CoalitionCore, version: bytes) -> Iterator[tuple[int, str]]:
@@ -193,8 +201,12 @@ def _iter_previews(core: CoalitionCore, version: bytes) -> Iterator[tuple[int, s
             if (row.kind, row.member) == ("observation", core.identity.member)
             else None
         )
-        if body is not None and body.claim == LOOKED and (look := core.holdings.get(row.id)) is not None:
-            yield row.at, get_signer_name(core, look)
+        if (
+            body is not None
+            and body.claim == PREVIEW_CLAIM
+            and (preview := core.record_set.get(row.id)) is not None
+        ):
+            yield row.at, get_signer_name(core, preview)
 
 
 # Uses
@@ -209,47 +221,47 @@ def collect_asset_uses(core: CoalitionCore, name: str, period: Period) -> Iterat
     Raises:
         Refused: `not_found`, with the nearest name.
     """
-    named = yield from _resolve_target(core, name)
-    tally = _UsesCollector(core, named, period)
+    target = yield from _resolve_target(core, name)
+    collector = _UsesCollector(core, target, period)
     readers: set[int] = set()
     versions: dict[bytes, str] = {}
-    for page in _iter_version_batches(core, named.asset):
+    for page in _iter_version_batches(core, target.asset):
         for row in page:
-            tally.add_version(row)
-        versions |= {row.id: named.asset for row in page if named.includes_any([row.id])}
+            collector.add_version(row)
+        versions |= {row.id: target.asset for row in page if target.includes_any([row.id])}
         readers |= core.store.find_reader_row_numbers(row.id for row in page)
         yield None
-    places = sorted(readers)
-    for first in range(0, len(places), PORTION):
-        for row in core.store.get_by_row_numbers(places[first : first + PORTION]):
-            tally.add_reader(row)
+    positions = sorted(readers)
+    for first in range(0, len(positions), BATCH_SIZE):
+        for row in core.store.get_by_row_numbers(positions[first : first + BATCH_SIZE]):
+            collector.add_reader(row)
         yield None
-    yield from tally.add_steps_without_result()
+    yield from collector.add_steps_without_result()
     for page in iter_record_batches(
-        partial(core.store.list_rows_by_subject, compute_key_release_subject(named.asset))
+        partial(core.store.list_rows_by_subject, compute_key_release_subject(target.asset))
     ):
         for row in page:
-            tally.add_share_release(row)
+            collector.add_share_release(row)
         yield None
-    onward = yield from _find_onward_deliveries(core, named.asset, versions, period)
-    rows = sorted(tally.rows.values(), key=lambda row: (row["last"], row["asset"]), reverse=True)
+    onward = yield from _find_onward_deliveries(core, target.asset, versions, period)
+    rows = sorted(collector.rows.values(), key=lambda row: (row["last"], row["asset"]), reverse=True)
     copies = sorted(
-        tally.copies.values(), key=lambda row: (row["at"], row["to"], row["generation"]), reverse=True
+        collector.copies.values(), key=lambda row: (row["at"], row["to"], row["generation"]), reverse=True
     )
     yield {
-        "asset": named.asset,
-        "partition": named.partition,
+        "asset": target.asset,
+        "partition": target.partition,
         "uses": rows[:LISTED_MAX],
         "uses_more": max(0, len(rows) - LISTED_MAX),
         "copies": copies[:LISTED_MAX],
         "copies_more": max(0, len(copies) - LISTED_MAX),
         "onward": onward,
-        "looks": sorted(tally.looks, key=lambda row: row["at"], reverse=True)[:LISTED_MAX],
-        "looks_more": max(0, len(tally.looks) - LISTED_MAX),
-        "keys": tally.keys.list_holders(),
+        "looks": sorted(collector.previews, key=lambda row: row["at"], reverse=True)[:LISTED_MAX],
+        "looks_more": max(0, len(collector.previews) - LISTED_MAX),
+        "keys": collector.keys.list_holders(),
         "unknown": [
-            *_describe_unrecorded_uses(core, named.asset, period),
-            *tally.iter_caveats(copies),
+            *_describe_unrecorded_uses(core, target.asset, period),
+            *collector.iter_caveats(copies),
             *_describe_cross_coalition_transfers(core),
         ],
     }
@@ -261,16 +273,16 @@ def _find_onward_deliveries(
     """Find the copies that other members gave to third parties, of anything derived from these versions."""
     if all(coalition.is_sole_member for coalition in core.coalitions):
         return []
-    owner = core.holdings.epoch.find_asset_writer(asset)
+    owner = core.record_set.epoch.find_asset_writer(asset)
     times: dict[tuple[str, str, str], dict[bytes, int]] = {}
-    for portion in _iter_descendant_batches(core, versions):
-        for derived in portion:
+    for batch in _iter_descendant_batches(core, versions):
+        for derived in batch:
             writer = derived.row.member
             if not derived.is_new or writer == owner:
                 continue
-            for at, receiver, _ in _iter_partner_copies(derived.holder, derived.row.id, writer):
+            for at, receiver, _ in _iter_partner_copies(derived.core, derived.row.id, writer):
                 if at in period and receiver != owner:
-                    times.setdefault((derived.made.asset, writer, receiver), {})[derived.row.id] = at
+                    times.setdefault((derived.body.asset, writer, receiver), {})[derived.row.id] = at
         yield None
     deliveries: list[OnwardDelivery] = [
         {"asset": name, "member": writer, "to": receiver, "versions": len(sent), "last": max(sent.values())}
@@ -284,7 +296,7 @@ class _UsesCollector:
 
     def __init__(self, core: CoalitionCore, named: _UsesTarget, period: Period) -> None:
         self._core = core
-        self._subject = named
+        self._target = named
         self._period = period
         self.rows: dict[tuple[str, ...], AssetUse] = {}
         """By member, person, purpose and the asset that was made."""
@@ -295,16 +307,16 @@ class _UsesCollector:
         self._copy_records: dict[tuple[bytes, str, bool], Observation] = {}
         self._slots: dict[bytes, tuple[str, str, int]] = {}
         """By version that is asked about: its writer, partition and generation."""
-        self.looks: list[ResultPreviewEntry] = []
+        self.previews: list[ResultPreviewEntry] = []
         self.keys = KeyHolderCollector(lambda at: at in period)
         self._versions: set[bytes] = set()
-        self._unbound = 0
+        self._unhashed_count = 0
         """The number of versions whose records name no content."""
         self._counted: set[tuple[bytes, str]] = set()
         """The intents under which something was made from the asset, each with what was made."""
         self._requests: dict[bytes, RecordRow | None] = {}
         """The intents that read the asset. None if there is a result, or if the intent is of another time."""
-        self._unasked: dict[bytes, int] = {}
+        self._results_without_intent: dict[bytes, int] = {}
         """By intent: the time of an own result without a request before it."""
 
     def add_version(self, row: RecordRow) -> None:
@@ -313,8 +325,8 @@ class _UsesCollector:
         if body is None:
             return
         self._versions.add(row.id)
-        self._unbound += body.content.bound_by == "nothing"
-        if not self._subject.includes_any([row.id]):
+        self._unhashed_count += body.content.bound_by == "nothing"
+        if not self._target.includes_any([row.id]):
             return
         self.keys.add_version(
             row, body, self._get_credential_holder(body.metering.authority)[0] if body.seal else ""
@@ -325,7 +337,7 @@ class _UsesCollector:
             self._add_copy(row.id, member, at, fetched=is_fetch(copy))
         for at, who in _iter_previews(self._core, row.id):
             if at in self._period:
-                self.looks.append(
+                self.previews.append(
                     {"who": who, "at": at, "partition": body.partition, "generation": body.generation}
                 )
 
@@ -337,7 +349,7 @@ class _UsesCollector:
         if not grant.files:
             self.keys.add_key_release(row, grant)
             return
-        permit = self._core.holdings.get(grant.permit, Permit)
+        permit = self._core.record_set.get(grant.permit, Permit)
         member = permit.member if permit is not None else get_member_id(grant.to or "")
         for version in filter(self._slots.__contains__, grant.versions):
             if self._slots[version][0] == row.member:
@@ -369,43 +381,50 @@ class _UsesCollector:
             self._add_result(row)
 
     def _add_result(self, row: RecordRow) -> None:
-        version, heading = row.read_body(MaterializationRecord), row.read_header()
-        if version is None or heading is None or heading.outcome not in ("promoted", "staged"):
+        version, header = row.read_body(MaterializationRecord), row.read_header()
+        if version is None or header is None or header.outcome not in ("promoted", "staged"):
             return
         if self._requests.get(version.intent) is not None:
             # It is not needed any more, and many are large.
             self._requests[version.intent] = None
         elif version.intent not in self._requests and row.member == self._core.identity.member:
-            self._unasked[version.intent] = row.at
+            self._results_without_intent[version.intent] = row.at
         key = (version.intent, version.asset)
-        if key in self._counted or not self._subject.includes_any(version.inputs):
+        if key in self._counted or not self._target.includes_any(version.inputs):
             return
         self._counted.add(key)
         if row.at in self._period:
-            purpose = heading.governance.purpose if heading.governance is not None else ""
+            purpose = header.governance.purpose if header.governance is not None else ""
             self._count_use(row, version.intent, version.metering.authority, purpose, version.asset)
 
     def add_steps_without_result(self) -> Iterator[None]:
         """Add the steps that could read the asset and have no result here."""
         done = {intent for intent, _ in self._counted}
         open_requests = [row for row in self._requests.values() if row is not None and row.id not in done]
-        wanted = self._subject.wanted or self._versions
+        version_ids = self._target.version_ids or self._versions
         for number, row in enumerate(open_requests):
-            asked = row.read_body(Intent)
-            if asked is not None and may_have_read_inputs(self._core, row):
-                for group in asked.classes:
-                    if not group.collect_input_ids().isdisjoint(wanted):
+            intent_body = row.read_body(Intent)
+            if intent_body is not None and may_have_read_inputs(self._core, row):
+                for group in intent_body.classes:
+                    if not group.collect_input_ids().isdisjoint(version_ids):
                         self._count_use(
-                            row, row.id, asked.credential, asked.purpose, group.asset, without_result=1
+                            row,
+                            row.id,
+                            intent_body.credential,
+                            intent_body.purpose,
+                            group.asset,
+                            without_result=1,
                         )
-            if number % PORTION == 0:
+            if number % BATCH_SIZE == 0:
                 yield
 
     def _get_credential_holder(self, authority: bytes) -> tuple[str, str]:
         if authority not in self._people:
-            held = self._core.holdings.get(authority, Credential)
+            credential = self._core.record_set.get(authority, Credential)
             self._people[authority] = (
-                (held.body.subject, held.body.subject_kind) if held is not None else ("", "")
+                (credential.body.subject, credential.body.subject_kind)
+                if credential is not None
+                else ("", "")
             )
         return self._people[authority]
 
@@ -444,20 +463,23 @@ class _UsesCollector:
 
     def iter_caveats(self, copies: Iterable[PartnerCopy]) -> Iterator[str]:
         """Sentences about uses that no record here tells of."""
-        if self._unbound:
+        if self._unhashed_count:
             yield (
-                f"The records of {self._unbound} of {len(self._versions)} versions have no content hash."
+                f"The records of {self._unhashed_count} of {len(self._versions)} versions have no content hash."
                 " Steps listed these versions as inputs, but the data they actually read cannot be"
                 " verified."
             )
-        removed = max((at for intent, at in self._unasked.items() if intent not in self._requests), default=0)
+        removed = max(
+            (at for intent, at in self._results_without_intent.items() if intent not in self._requests),
+            default=0,
+        )
         if removed >= max(1, self._period.since):
             yield (
                 f"Requests up to {format_utc_timestamp(removed)} were removed by `comity node prune`,"
                 " so steps from that"
                 " period that wrote no output are not listed."
             )
-        writer = self._core.holdings.epoch.find_asset_writer(self._subject.asset)
+        writer = self._core.record_set.epoch.find_asset_writer(self._target.asset)
         if self.keys.list_holders() and writer != self._core.identity.member:
             yield "Only the writer's node has the complete list of who received a key."
         partners = sorted({_format_partner(row["to"]) for row in copies})
@@ -469,7 +491,7 @@ class _UsesCollector:
 
 
 def _format_partner(member: str) -> str:
-    return "every member" if member == EVERYBODY else member
+    return "every member" if member == ALL_MEMBERS else member
 
 
 def may_have_read_inputs(core: CoalitionCore, request: RecordRow) -> bool:
@@ -506,34 +528,40 @@ def collect_derived_assets(
     Raises:
         Refused: as in `uses`.
     """
-    named = yield from _resolve_target(core, name)
-    versions = set(named.wanted or ())
-    if named.wanted is None:
-        for page in _iter_version_batches(core, named.asset):
+    target = yield from _resolve_target(core, name)
+    versions = set(target.version_ids or ())
+    if target.version_ids is None:
+        for page in _iter_version_batches(core, target.asset):
             versions |= {row.id for row in page}
             yield None
     rows: dict[str, DerivedAsset] = {}
-    old: dict[str, OutOfDateAsset] = {}
-    yield from _add_out_of_date_versions(old, ((core, version) for version in sorted(versions)), period)
-    for portion in _iter_descendant_batches(core, dict.fromkeys(versions, named.asset)):
+    out_of_date_rows: dict[str, OutOfDateAsset] = {}
+    yield from _add_out_of_date_versions(
+        out_of_date_rows, ((core, version) for version in sorted(versions)), period
+    )
+    for batch in _iter_descendant_batches(core, dict.fromkeys(versions, target.asset)):
         yield from _add_out_of_date_versions(
-            old, ((heir.holder, heir.row.id) for heir in portion if heir.is_new), period
+            out_of_date_rows, ((derived.core, derived.row.id) for derived in batch if derived.is_new), period
         )
-        for descendant in portion:
-            if descendant.made.asset != named.asset and descendant.row.at in period:
+        for descendant in batch:
+            if descendant.body.asset != target.asset and descendant.row.at in period:
                 _add_derived_asset(rows, descendant)
         yield None
     yield {
-        "asset": named.asset,
-        "partition": named.partition,
+        "asset": target.asset,
+        "partition": target.partition,
         "made": list(rows.values()),
-        "out_of_date": list(old.values()),
+        "out_of_date": list(out_of_date_rows.values()),
         "unknown": [
-            *_describe_unrecorded_uses(core, named.asset, period),
+            *_describe_unrecorded_uses(core, target.asset, period),
             *_describe_partner_copies(rows.values()),
             *_describe_cross_coalition_transfers(core),
-            *([NOT_REACHED] if old else []),
-            *([_OF_OTHERS] if any(entry["member"] != core.identity.member for entry in old.values()) else []),
+            *([DELETION_LIMITS_MESSAGE] if out_of_date_rows else []),
+            *(
+                [_PARTNER_COPIES_NOTICE]
+                if any(entry["member"] != core.identity.member for entry in out_of_date_rows.values())
+                else []
+            ),
         ],
     }
 
@@ -541,10 +569,10 @@ def collect_derived_assets(
 def _add_out_of_date_versions(
     rows: dict[str, OutOfDateAsset], versions: Iterable[tuple[CoalitionCore, bytes]], period: Period
 ) -> Iterator[None]:
-    reported = (pair for pair in versions if pair[0].holdings.list_adverse_records({pair[1]}))
+    reported = (pair for pair in versions if pair[0].record_set.list_adverse_records({pair[1]}))
     for number, (core, version) in enumerate(reported, 1):
         _add_version_if_out_of_date(rows, core, version, period)
-        if number % WEIGHED_TOGETHER == 0:
+        if number % REPORTED_BATCH_SIZE == 0:
             yield
 
 
@@ -552,37 +580,48 @@ def _add_version_if_out_of_date(
     rows: dict[str, OutOfDateAsset], core: CoalitionCore, version: bytes, period: Period
 ) -> None:
     """Add a version if it is out of date, with all that any coalition knows of it."""
-    if not is_version_out_of_date(core.holdings, version, core.clock.now()):
+    if not is_version_out_of_date(core.record_set, version, core.clock.now()):
         return
-    actuation = core.holdings.get(version, MaterializationRecord)
+    actuation = core.record_set.get(version, MaterializationRecord)
     if actuation is None or actuation.header.at not in period:
         return
-    records = [(holder, twin.id) for holder, twin in list_records_across_coalitions(core, actuation)]
-    copies = [(member, copy) for holder, i in records for _, member, copy in _iter_partner_copies(holder, i)]
+    records = [
+        (coalition_core, linked_version.id)
+        for coalition_core, linked_version in list_records_across_coalitions(core, actuation)
+    ]
+    copies = [
+        (member, copy)
+        for coalition_core, i in records
+        for _, member, copy in _iter_partner_copies(coalition_core, i)
+    ]
     # A fetch leaves no copy that the writer could delete.
     copied = {member for member, copy in copies if not is_fetch(copy)}
     readers = (
-        (holder, row)
-        for holder, i in records
-        for row in holder.store.get_by_row_numbers(holder.store.find_reader_row_numbers([i]))
+        (coalition_core, row)
+        for coalition_core, i in records
+        for row in coalition_core.store.get_by_row_numbers(coalition_core.store.find_reader_row_numbers([i]))
     )
-    had = {row.member for holder, row in readers if row.kind != "intent" or may_have_read_inputs(holder, row)}
+    reader_members = {
+        row.member
+        for coalition_core, row in readers
+        if row.kind != "intent" or may_have_read_inputs(coalition_core, row)
+    }
     writer = actuation.member
     in_exchange, in_store = (
         [
             record
-            for holder, twin in records
-            for record in list_deletion_records(holder.holdings, twin, writer, place)
+            for coalition_core, linked_version in records
+            for record in list_deletion_records(coalition_core.record_set, linked_version, writer, location)
         ]
-        for place in (EXCHANGE, STORE)
+        for location in (EXCHANGE, STORE)
     )
     # A restored node also looks for copies that it may have forgotten, and signs that it found none.
     was_copied = bool(copied) or any(record.body.parameters.get("files") for record in in_exchange)
-    asset, none = actuation.body.asset, {"versions": 0, "copied": 0, "copies_deleted": 0, "deleted": 0}
+    asset, zero_counts = actuation.body.asset, {"versions": 0, "copied": 0, "copies_deleted": 0, "deleted": 0}
     entry = rows.setdefault(
-        asset, cast("OutOfDateAsset", {"asset": asset, "member": writer, "had": [], **none})
+        asset, cast("OutOfDateAsset", {"asset": asset, "member": writer, "had": [], **zero_counts})
     )
-    entry["had"] = sorted({*entry["had"], writer, *(member for member, _ in copies), *had})
+    entry["had"] = sorted({*entry["had"], writer, *(member for member, _ in copies), *reader_members})
     entry["versions"] += 1
     entry["copied"] += was_copied
     entry["copies_deleted"] += was_copied and bool(in_exchange)
@@ -598,24 +637,30 @@ class _Descendant:
         is_new: whether it was not found on another way before.
     """
 
-    holder: CoalitionCore
+    core: CoalitionCore
     row: RecordRow
-    made: MaterializationRecord
+    body: MaterializationRecord
     source: str
     steps: int
     is_new: bool
 
 
-def _iter_descendant_batches(core: CoalitionCore, known: dict[bytes, str]) -> Iterator[list[_Descendant]]:
+def _iter_descendant_batches(
+    core: CoalitionCore, assets_by_version: dict[bytes, str]
+) -> Iterator[list[_Descendant]]:
     """The versions made from those in `known` (id to asset), in portions, the nearest first."""
-    nearest = [use for version, asset in known.items() for use in _iter_lineage_keys(core, version, asset)]
-    steps, portion, seen = 0, list[_Descendant](), set[object](known)
-    while nearest:
+    current_level = [
+        use
+        for version, asset in assets_by_version.items()
+        for use in _iter_lineage_keys(core, version, asset)
+    ]
+    steps, batch, seen = 0, list[_Descendant](), set[object](assets_by_version)
+    while current_level:
         steps += 1
-        further: list[tuple[CoalitionCore, bytes, str]] = []
-        for number, (holder, used, source) in enumerate(nearest):
+        next_level: list[tuple[CoalitionCore, bytes, str]] = []
+        for number, (coalition_core, lineage_key, source) in enumerate(current_level):
             for row in chain.from_iterable(
-                iter_record_batches(partial(holder.store.list_derived_versions, used))
+                iter_record_batches(partial(coalition_core.store.list_derived_versions, lineage_key))
             ):
                 body = row.read_body(MaterializationRecord)
                 if body is None:
@@ -624,15 +669,15 @@ def _iter_descendant_batches(core: CoalitionCore, known: dict[bytes, str]) -> It
                 is_own = row.member == core.identity.member
                 key = (body.asset, body.partition, body.generation) if is_own else row.id
                 is_new = seen.isdisjoint((key, row.id))
-                portion.append(_Descendant(holder, row, body, source, steps, is_new))
+                batch.append(_Descendant(coalition_core, row, body, source, steps, is_new))
                 if is_new:
                     seen.add(key)
-                    further += _iter_lineage_keys(holder, row.id, body.asset)
-            if len(portion) >= PORTION or number % PORTION == 0:
-                yield portion
-                portion = []
-        nearest = further
-    yield portion
+                    next_level += _iter_lineage_keys(coalition_core, row.id, body.asset)
+            if len(batch) >= BATCH_SIZE or number % BATCH_SIZE == 0:
+                yield batch
+                batch = []
+        current_level = next_level
+    yield batch
 
 
 def _iter_lineage_keys(
@@ -640,10 +685,11 @@ def _iter_lineage_keys(
 ) -> Iterator[tuple[CoalitionCore, bytes, str]]:
     """The ids under which the node's coalitions file what was made from a version, each with the asset."""
     yield core, version, asset
-    record = core.holdings.get(version, MaterializationRecord) if core.coalitions.has_multiple else None
+    record = core.record_set.get(version, MaterializationRecord) if core.coalitions.has_multiple else None
     if record is not None and (slot := get_version_slot(record)) is not None:
         yield from (
-            (other, twin.id, asset) for other, twin in core.coalitions.find_counterpart_records(core, record)
+            (other, linked_version.id, asset)
+            for other, linked_version in core.coalitions.find_counterpart_records(core, record)
         )
         yield from (
             (other, compute_crossing_key(other.coalition, slot), asset)
@@ -652,8 +698,8 @@ def _iter_lineage_keys(
 
 
 def _add_derived_asset(rows: dict[str, DerivedAsset], descendant: _Descendant) -> None:
-    copied = [member for _, member, _ in _iter_partner_copies(descendant.holder, descendant.row.id)]
-    asset = descendant.made.asset
+    copied = [member for _, member, _ in _iter_partner_copies(descendant.core, descendant.row.id)]
+    asset = descendant.body.asset
     entry = rows.get(asset)
     if entry is None:
         entry = rows[asset] = {
@@ -687,7 +733,7 @@ def _describe_cross_coalition_transfers(core: CoalitionCore) -> Iterator[str]:
     """A sentence about the coalitions that this organization has let its data enter, and whose records it lacks."""
     own = (
         record.body
-        for record in core.holdings.list_by_type(Transition)
+        for record in core.record_set.list_by_type(Transition)
         if record.member == core.identity.member
     )
     others = {body.to for body in own if body.type == "cross"}
@@ -712,10 +758,10 @@ def _list_audit_mode_outputs(core: CoalitionCore, asset: str, period: Period) ->
 
 def _describe_unrecorded_uses(core: CoalitionCore, asset: str, period: Period) -> Iterator[str]:
     """Sentences about steps that read an asset without a record."""
-    name, observed, governance = (
+    name, audit_mode, governance = (
         format_local_asset_name(core, asset),
         core.read_audit_mode(),
-        core.holdings.get_governance(),
+        core.record_set.get_governance(),
     )
     readers = [
         format_local_asset_name(core, reader) for reader in _list_audit_mode_outputs(core, asset, period)
@@ -731,10 +777,10 @@ def _describe_unrecorded_uses(core: CoalitionCore, asset: str, period: Period) -
             f"Steps in audit mode read {name} and wrote {format_truncated_list(readers)}. There is no record of who ran"
             " them."
         )
-    elif observed.covers(asset):
+    elif audit_mode.covers(asset):
         yield f"{name} is in audit mode, so there is no record of who read it."
-    elif observed.patterns:
-        yield f"Steps are not recorded if they write only assets that are in audit mode: {observed.describe()}."
+    elif audit_mode.patterns:
+        yield f"Steps are not recorded if they write only assets that are in audit mode: {audit_mode.describe()}."
     elif until >= max(1, period.since):
         yield (
             f"Some assets were in audit mode until {format_utc_timestamp(until)}."

@@ -14,23 +14,23 @@ from comity.node.derived_state.versions import collect_revoked_ids, get_version_
 
 if TYPE_CHECKING:
     from comity.node.client.version_responses import VersionReport, VersionReports
-SAID_MAX: Final = 200
+REPORTS_MAX: Final = 200
 """The number of reports on one version in a list. For each member at most `ADVERSE_PER_SUBJECT_MAX` are read."""
 
 
 def list_version_reports(core: CoalitionCore, target: bytes) -> VersionReports:
     """The reports for and against a version that this node holds, and whether each counts."""
     version = get_version_record(core, target)
-    against, _ = find_adverse_records({version.id}, core.holdings)
-    favourable = [
+    against, _ = find_adverse_records({version.id}, core.record_set)
+    favorable = [
         r
-        for r in core.holdings.list_by_subject(version.id)
+        for r in core.record_set.list_by_subject(version.id)
         if r.header.kind in ("verification", "observation")
     ]
-    back = core.holdings.list_adverse_records({record.id for record in favourable})
-    withdrawn = collect_revoked_ids((*against.values(), *back))
+    adverse_to_favorable = core.record_set.list_adverse_records({record.id for record in favorable})
+    withdrawn = collect_revoked_ids((*against.values(), *adverse_to_favorable))
     rows: list[VersionReport] = []
-    for report in (*favourable, *(r for r in against.values() if is_report(r))):
+    for report in (*favorable, *(r for r in against.values() if is_report(r))):
         body = to_json_value(report.body)
         rows.append(
             {
@@ -49,10 +49,10 @@ def list_version_reports(core: CoalitionCore, target: bytes) -> VersionReports:
                 "withdrawn": report.id in withdrawn,
             }
         )
-    states = get_retraction_outcomes(core.holdings, version)
+    states = get_retraction_outcomes(core.record_set, version)
     # Many reports with late dates must not displace those that count.
     rows.sort(key=lambda row: (row["counts"], row["at"], row["record"]))
-    listed = sorted(rows[-SAID_MAX:], key=lambda row: (row["at"], row["record"]))
+    listed = sorted(rows[-REPORTS_MAX:], key=lambda row: (row["at"], row["record"]))
     return {
         "actuation": version.id.hex(),
         "asset": version.body.asset,

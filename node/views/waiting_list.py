@@ -11,9 +11,9 @@ from itertools import islice
 from typing import Any, Final, cast
 
 from comity.attestation.policy.releases import EVERYBODY
-from comity.attestation.state_machines.tracked_intent import UNDECIDED
+from comity.attestation.state_machines.tracked_intent import UNDECIDED_STATUSES
 from comity.node.access_checks.copy_status import CopyStatus
-from comity.node.client.json_values import plain_term
+from comity.node.client.json_values import reason_to_json
 from comity.node.client.responses import VersionReference, WaitingIntent, WaitingNeed, WaitingSummary
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
@@ -25,7 +25,7 @@ from comity.node.derived_state.approvers import (
 )
 from comity.node.derived_state.cause_display import annotate_causes_with_outcomes
 from comity.node.derived_state.code_reviews import (
-    ASSETS_TOLD_MAX,
+    ASSETS_LISTED_MAX,
     add_review_details_to_needs,
     can_provide_needed_review,
     find_unreviewed_assets,
@@ -43,7 +43,7 @@ from comity.node.derived_state.intent_status import (
 from comity.node.derived_state.listing_quotas import select_round_robin
 from comity.node.derived_state.step_responses import build_step_response
 from comity.node.messages.coded_reasons import convert_need_to_reason
-from comity.node.messages.reason_text import TO_RECOGNISE, format_remedy
+from comity.node.messages.reason_text import UNAPPROVED_CODE_REMEDY, format_remedy
 from comity.node.views.intents_and_decisions import build_intent_summary
 from comity.node.views.paging import LISTED_MAX
 from comity.node.views.releases import (
@@ -91,27 +91,27 @@ def collect_all_waiting(core: CoalitionCore) -> list[WaitingSummary]:
     ]
     rows += _iter_unreviewed_rows(core)
     for tracked in core.requester.list_active_intents():
-        if tracked.standing not in UNDECIDED:
+        if tracked.status not in UNDECIDED_STATUSES:
             continue
-        standing = build_step_response(core, tracked.intent.id, restrictions=True)
+        status = build_step_response(core, tracked.intent.id, restrictions=True)
         row: dict[str, Any] = {
             **build_intent_summary(core, tracked.intent),
-            "causes": annotate_causes_with_outcomes(core, standing.causes),
-            "needs": [_build_need_row(core, need, tracked.intent) for need in standing.needs],
-            "votes": standing.votes,
-            "asks": tracked.asks,
+            "causes": annotate_causes_with_outcomes(core, status.causes),
+            "needs": [_build_need_row(core, need, tracked.intent) for need in status.needs],
+            "votes": status.votes,
+            "asks": tracked.request_count,
             # Asking again does not bring back a member that has left.
-            "goes_on_by_itself": all(need.code != "membership" for need in standing.needs)
-            and (tracked.standing != "deferred" or tracked.ask_next is not None),
+            "goes_on_by_itself": all(need.code != "membership" for need in status.needs)
+            and (tracked.status != "deferred" or tracked.next_request_at is not None),
         }
         rows.append(cast("WaitingSummary", row))
-    for asked, needs in list_partner_approval_requests(core):
-        known = summarize_partner_intent(core, asked)
+    for intent, needs in list_partner_approval_requests(core):
+        partner_view = summarize_partner_intent(core, intent)
         row = {
-            **build_intent_summary(core, asked),
-            "causes": known["causes"],
-            "needs": [_build_need_row(core, need, asked) for need in needs],
-            "votes": known["votes"],
+            **build_intent_summary(core, intent),
+            "causes": partner_view["causes"],
+            "needs": [_build_need_row(core, need, intent) for need in needs],
+            "votes": partner_view["votes"],
             "asks": 0,
             "goes_on_by_itself": False,
         }
@@ -121,27 +121,33 @@ def collect_all_waiting(core: CoalitionCore) -> list[WaitingSummary]:
 
 def _iter_unreviewed_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
     """The outputs that permits have left out for a review, in rows like those of waiting intents."""
-    for asked in (
+    for intent_record in (
         intent for intent in core.pending_approvals.list_own_intents() if not is_intent_open(core, intent)
     ):
-        is_recent = core.clock.now() < asked.body.expires
-        left = (
-            find_unreviewed_assets(core, asked)
-            if is_recent and get_intent_status(core, asked) == "permitted"
+        is_recent = core.clock.now() < intent_record.body.expires
+        unreviewed = (
+            find_unreviewed_assets(core, intent_record)
+            if is_recent and get_intent_status(core, intent_record) == "permitted"
             else {}
         )
-        if not left:
-            core.pending_approvals.remove_intent(asked)
+        if not unreviewed:
+            core.pending_approvals.remove_intent(intent_record)
             continue
-        row, named = build_deferred_row(core, asked), islice(left.items(), ASSETS_TOLD_MAX)
+        row, listed_outputs = (
+            build_deferred_row(core, intent_record),
+            islice(unreviewed.items(), ASSETS_LISTED_MAX),
+        )
         needs = (
             term
-            for asset, need in named
-            for term in add_review_details_to_needs(core, asked, [need], asset=asset)
+            for asset, need in listed_outputs
+            for term in add_review_details_to_needs(core, intent_record, [need], asset=asset)
         )
-        row["assets"] = [output for output in row["assets"] if output["asset"] in left]
+        row["assets"] = [output for output in row["assets"] if output["asset"] in unreviewed]
         row["needs"] = [
-            {**_build_need_row(core, need, asked), "message": f"{need.message}. Then run the step again"}
+            {
+                **_build_need_row(core, need, intent_record),
+                "message": f"{need.message}. Then run the step again",
+            }
             for need in needs
         ]
         yield row
@@ -149,49 +155,51 @@ def _iter_unreviewed_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
 
 def _iter_pending_copy_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
     """The versions whose copies wait for a person's approval, in rows like those of waiting intents."""
-    of_asset: defaultdict[str, dict[str, list[CopyStatus]]] = defaultdict(dict)
+    results_by_asset: defaultdict[str, dict[str, list[CopyStatus]]] = defaultdict(dict)
     for result in sorted(
         list_results_awaiting_approval(core, RESULTS_MAX + 1),
-        key=lambda result: (result.made.header.at, result.made.body.generation),
+        key=lambda result: (result.version.header.at, result.version.body.generation),
         reverse=True,
     ):
-        of_asset[result.made.body.asset].setdefault(result.made.id.hex(), []).append(result)
-    for asset, versions in of_asset.items():
+        results_by_asset[result.version.body.asset].setdefault(result.version.id.hex(), []).append(result)
+    for asset, versions in results_by_asset.items():
         more = (
             " (more versions are waiting; see `comity release list`)" if len(versions) > RESULTS_MAX else ""
         )
         for version, results in islice(versions.items(), RESULTS_MAX):
-            record = results[0].made
-            if (asked := core.holdings.get(record.body.intent, Intent)) is None:
+            record = results[0].version
+            if (intent := core.record_set.get(record.body.intent, Intent)) is None:
                 continue
-            slot = record.body
+            body = record.body
             needs: list[WaitingNeed] = []
-            for to, name in ((result.to, name) for result in results for name in result.lacks.approvals):
+            for to, name in (
+                (result.recipient, name) for result in results for name in result.missing_approvals.approvals
+            ):
                 whom = "every member" if to == EVERYBODY else to
                 text = (
                     f"this version needs approval from the authority class {name} before it is copied to"
                     f" {whom}{more}"
                 )
-                about = {"asset": asset, "member": to, "class": name} | ({"more": "yes"} if more else {})
+                parameters = {"asset": asset, "member": to, "class": name} | ({"more": "yes"} if more else {})
                 if is_site_response_asset(asset):
                     text = (
                         f"the response to a query from {whom} needs approval from the authority class"
                         f" {name}{more}"
                     )
-                    about["question"] = asked.body.code.digest.hex()
-                term = CodedReason("copy_not_approved", dict(about), message=text)
-                deed = f"comity release show {version} --key KEY --credential CREDENTIAL"
-                needs.append({**plain_term(term), "deed": deed})
+                    parameters["question"] = intent.body.code.digest.hex()
+                term = CodedReason("copy_not_approved", dict(parameters), message=text)
+                command = f"comity release show {version} --key KEY --credential CREDENTIAL"
+                needs.append({**reason_to_json(term), "deed": command})
             yield {
-                **build_deferred_row(core, asked),
+                **build_deferred_row(core, intent),
                 "version": version,
                 "at": record.header.at,
                 "assets": [
                     {
                         "asset": asset,
                         "items": 1,
-                        "partitions": [slot.partition],
-                        "generations": [slot.generation],
+                        "partitions": [body.partition],
+                        "generations": [body.generation],
                     }
                 ],
                 "needs": needs,
@@ -202,31 +210,44 @@ def _get_sort_key(row: WaitingSummary) -> tuple[int, str, str, str]:
     return row["at"], row["intent"], row["run"], row["step"]
 
 
-def _build_need_row(core: CoalitionCore, need: CodedReason, asked: AnyRecord) -> WaitingNeed:
-    about = core.holdings.list_by_subject(asked.id) if need.code == "tier" else ()
-    is_measured = any(isinstance(record.body, Attestation) for record in about)
-    higher = TO_RECOGNISE if need.parameters.get("at_least") == 1 else f"comity why {asked.id.hex()}"
-    return {**plain_term(need), "deed": higher if is_measured else format_remedy(need, asked.id.hex())}
+def _build_need_row(core: CoalitionCore, need: CodedReason, intent: AnyRecord) -> WaitingNeed:
+    related_records = core.record_set.list_by_subject(intent.id) if need.code == "tier" else ()
+    is_measured = any(isinstance(record.body, Attestation) for record in related_records)
+    tier_remedy = (
+        UNAPPROVED_CODE_REMEDY if need.parameters.get("at_least") == 1 else f"comity why {intent.id.hex()}"
+    )
+    return {
+        **reason_to_json(need),
+        "deed": tier_remedy if is_measured else format_remedy(need, intent.id.hex()),
+    }
 
 
 def annotate_differing_inputs(core: CoalitionCore, rows: list[WaitingSummary]) -> list[WaitingIntent]:
     """The rows, each with the input versions that only some rows for the same partitions read."""
     reads: dict[str, frozenset[bytes]] = {}
-    same: defaultdict[frozenset[tuple[str, str]], list[str]] = defaultdict(list)
+    intents_by_outputs: defaultdict[frozenset[tuple[str, str]], list[str]] = defaultdict(list)
     for row in rows:
-        record = core.holdings.get(bytes.fromhex(row["intent"]), Intent) if row["intent"] else None
+        record = core.record_set.get(bytes.fromhex(row["intent"]), Intent) if row["intent"] else None
         if record is not None:
             reads[row["intent"]] = record.body.collect_input_ids()
-            same[_get_output_partitions(record.body)].append(row["intent"])
-    apart: dict[str, frozenset[bytes]] = {}
-    for intents in same.values():
+            intents_by_outputs[_get_output_partitions(record.body)].append(row["intent"])
+    differing_by_intent: dict[str, frozenset[bytes]] = {}
+    for intents in intents_by_outputs.values():
         shared = frozenset[bytes].intersection(*(reads[intent] for intent in intents))
-        apart |= {intent: reads[intent] - shared for intent in intents}
+        differing_by_intent |= {intent: reads[intent] - shared for intent in intents}
     entries: list[WaitingIntent] = []
     for row in rows:
-        differing = apart.get(row["intent"], frozenset())
-        named = [_summarize_version(core, version) for version in sorted(differing)[:INPUTS_LISTED_MAX]]
-        entries.append({**row, "inputs_differ": named, "inputs_differ_more": len(differing) - len(named)})
+        differing = differing_by_intent.get(row["intent"], frozenset())
+        listed_versions = [
+            _summarize_version(core, version) for version in sorted(differing)[:INPUTS_LISTED_MAX]
+        ]
+        entries.append(
+            {
+                **row,
+                "inputs_differ": listed_versions,
+                "inputs_differ_more": len(differing) - len(listed_versions),
+            }
+        )
     return entries
 
 
@@ -234,12 +255,12 @@ def _get_output_partitions(intent: Intent) -> frozenset[tuple[str, str]]:
     return frozenset((group.asset, item.partition) for group in intent.classes for item in group.items)
 
 
-def _summarize_version(core: CoalitionCore, actuation: bytes) -> VersionReference:
+def _summarize_version(core: CoalitionCore, version_id: bytes) -> VersionReference:
     """A version in short. It has no name if this node does not hold the actuation."""
-    version = core.holdings.get(actuation, MaterializationRecord)
+    version = core.record_set.get(version_id, MaterializationRecord)
     body = version.body if version is not None else None
     return {
-        "actuation": actuation.hex(),
+        "actuation": version_id.hex(),
         "asset": body.asset if body is not None else "",
         "partition": body.partition if body is not None else "",
         "generation": body.generation if body is not None else 0,
@@ -257,8 +278,8 @@ def list_partner_approval_requests(core: CoalitionCore) -> list[tuple[VerifiedRe
     - authority classes that this organization may not issue,
     - approvals that one of its people has already given.
     """
-    wanted: list[tuple[VerifiedRecord[Intent], list[Any]]] = []
-    now, members = core.clock.now(), core.holdings.epoch.members
+    requests: list[tuple[VerifiedRecord[Intent], list[Any]]] = []
+    now, members = core.clock.now(), core.record_set.epoch.members
     for record in core.pending_approvals:
         if (
             not has_body_type(record, Intent)
@@ -283,31 +304,33 @@ def list_partner_approval_requests(core: CoalitionCore) -> list[tuple[VerifiedRe
             if _can_local_approvers_meet(core, record, need, approved)
         ]
         if needs:
-            wanted.append(
+            requests.append(
                 (record, add_review_details_to_needs(core, record, map(convert_need_to_reason, needs)))
             )
-    return wanted
+    return requests
 
 
 def _can_local_approvers_meet(
     core: CoalitionCore, intent: VerifiedRecord[Intent], need: Need, approved: frozenset[str]
 ) -> bool:
     """Whether this organization's people can meet a need, by an approval or by a review of the code."""
-    name, own = str(need.parameters.get("class")), core.identity.member
+    name, own_member = str(need.parameters.get("class")), core.identity.member
     if need.code != CODE_REVIEW:
         return need.code == "approval" and name not in approved and _may_issue(core, name)
     if "member" in need.parameters:
-        return need.parameters["member"] == own
-    held = (record for record in core.holdings.list_by_type(Credential) if record.member == own)
+        return need.parameters["member"] == own_member
+    credentials = (
+        record for record in core.record_set.list_by_type(Credential) if record.member == own_member
+    )
     return any(
         can_provide_needed_review(core, intent, record.id)
-        for record in held
+        for record in credentials
         if "approve" in record.body.actions
     )
 
 
 def _may_issue(core: CoalitionCore, authority_class: str) -> bool:
-    governance = core.holdings.get_governance()
+    governance = core.record_set.get_governance()
     return any(
         (not entry.issuers or core.identity.member in entry.issuers)
         and authority_class in expand_authority_classes(core, (entry.name,))
@@ -329,26 +352,23 @@ def get_approved_classes(core: CoalitionCore, intent: VerifiedRecord[Intent]) ->
 def list_unsubmitted_step_rows(core: CoalitionCore, runs: Iterable[HeldRun]) -> list[WaitingSummary]:
     """The steps of held runs that have no intent, with what they lack, in rows like those of waiting intents."""
     return [
-        _build_unsubmitted_step_row(core, held, step)
-        for held in runs
-        for step in held.steps
-        if not step.intent
+        _build_unsubmitted_step_row(core, run, step) for run in runs for step in run.steps if not step.intent
     ]
 
 
-def _build_unsubmitted_step_row(core: CoalitionCore, held: HeldRun, step: HeldStep) -> WaitingSummary:
+def _build_unsubmitted_step_row(core: CoalitionCore, run: HeldRun, step: HeldStep) -> WaitingSummary:
     return {
         "intent": "",
         "member": core.identity.member,
-        "at": held.since,
+        "at": run.since,
         "realm": step.realm,
         "standing": "unasked",
         "own_vote": "",
         "requester": "",
-        "purpose": step.purpose or held.purpose,
-        "run": held.run,
+        "purpose": step.purpose or run.purpose,
+        "run": run.run,
         "step": step.step,
-        "job": held.job,
+        "job": run.job,
         # The generation is known only when the step is asked for.
         "assets": [
             {
@@ -360,7 +380,7 @@ def _build_unsubmitted_step_row(core: CoalitionCore, held: HeldRun, step: HeldSt
             for output in step.assets
         ],
         "causes": annotate_causes_with_outcomes(core, step.causes),
-        "needs": [{**plain_term(cause), "deed": format_remedy(cause, "")} for cause in step.causes],
+        "needs": [{**reason_to_json(cause), "deed": format_remedy(cause, "")} for cause in step.causes],
         "votes": {},
         "asks": 0,
         "goes_on_by_itself": True,

@@ -28,7 +28,7 @@ from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.reviews import is_unexpired_code_statement
 from comity.node.access_checks.authorization import find_read_blockers
 from comity.node.client.code_schemas import CodeStatement
-from comity.node.client.json_values import plain_term
+from comity.node.client.json_values import reason_to_json
 from comity.node.client.problems import (
     NAME_BYTES_MAX,
     RequestRefusedError,
@@ -51,7 +51,7 @@ from comity.node.derived_state.record_lookup import (
     is_full_record_id,
     list_asset_heads,
 )
-from comity.node.derived_state.step_responses import COPY, is_copy_refusal
+from comity.node.derived_state.step_responses import COPY_CAUSE_PREFIX, is_copy_refusal
 from comity.node.derived_state.stricter_rules import describe_newly_withheld_columns
 from comity.node.derived_state.version_taints import list_version_taints
 from comity.node.derived_state.versions import get_producing_run, list_writer_verifications
@@ -107,13 +107,13 @@ if TYPE_CHECKING:
 
 INTENTS_MAX: Final = 50
 """The number of intents in one answer, the newest: the steps of a large run. Older ones are only counted."""
-OF_ASSET_MAX: Final = 3
+ASSET_INTENTS_MAX: Final = 3
 """For an asset: the number of newest intents beside the one of its newest version."""
-WORK_MAX: Final = 32
+WORK_RECORDS_MAX: Final = 32
 """The number of starts and actuations under one permit that an answer names."""
-NEAR_MAX: Final = 3
+SUGGESTIONS_MAX: Final = 3
 """The number of similar names to offer if nothing is found."""
-NEAR_AMONG_MAX: Final = 500
+SUGGESTION_CANDIDATES_MAX: Final = 500
 """The number of newest intents, and of heads below each trust domain, among which similar names are looked for."""
 REFUSALS_SHOWN_MAX: Final = 3
 
@@ -135,14 +135,14 @@ class WhySubject:
     intents: tuple[VerifiedRecord[Intent], ...]
     partition: str | None = None
     head: Head | None = None
-    made: Head | None = None
-    held: HeldRun | None = None
+    last_written: Head | None = None
+    held_run: HeldRun | None = None
     column: str = ""
 
     @property
     def is_unmaterialized(self) -> bool:
         """Whether it is an asset of which neither a version nor an intent is known."""
-        return self.kind == "asset" and not self.intents and self.head is None and self.made is None
+        return self.kind == "asset" and not self.intents and self.head is None and self.last_written is None
 
 
 def build_why_response(core: CoalitionCore, name: str, column: str = "") -> WhyResponse:
@@ -162,45 +162,51 @@ def build_why_response(core: CoalitionCore, name: str, column: str = "") -> WhyR
             "form_invalid", f"The name must be between 1 and {NAME_BYTES_MAX} bytes long.", 422
         )
     if column:
-        asked = _find_subject_by_asset(core, name)
-        asked = asked and replace(asked, column=column)
+        subject = _find_subject_by_asset(core, name)
+        subject = subject and replace(subject, column=column)
     else:
-        asked = _find_subject_by_id(core, name) or _find_subject_by_name(core, name)
-    if asked is None or _belongs_to_other_coalition(core, asked):
+        subject = _find_subject_by_id(core, name) or _find_subject_by_name(core, name)
+    if subject is None or _belongs_to_other_coalition(core, subject):
         raise _build_not_found_error(core, name)
-    shown = asked.intents[:INTENTS_MAX]
+    shown = subject.intents[:INTENTS_MAX]
     intents = [
-        _explain_intent(core, asked, record, *code)
-        for record, code in zip(shown, _compute_code_history(asked), strict=False)
+        _explain_intent(core, subject, record, *code)
+        for record, code in zip(shown, _compute_code_history(subject), strict=False)
     ]
-    if asked.kind == "run":
+    if subject.kind == "run":
         # People read a run from its first step on.
         intents.reverse()
     newest = (
-        core.holdings.get(asked.head.actuation, MaterializationRecord) if asked.head is not None else None
+        core.record_set.get(subject.head.actuation, MaterializationRecord)
+        if subject.head is not None
+        else None
     )
-    last_made = (
-        core.holdings.get(asked.made.actuation, MaterializationRecord) if asked.made is not None else newest
+    last_written = (
+        core.record_set.get(subject.last_written.actuation, MaterializationRecord)
+        if subject.last_written is not None
+        else newest
     )
-    unvouched = core.carried.get_missing_voucher_causes(core, [newest]) if newest is not None else ()
+    unvouched = core.voucher_state.get_missing_voucher_causes(core, [newest]) if newest is not None else ()
     return {
-        "what": asked.kind,
-        "name": asked.name,
-        "partition": asked.partition,
-        "column": asked.column,
-        "column_stored": _is_column_stored(newest, asked.column),
-        "actuation": asked.head.actuation.hex() if asked.head is not None else "",
-        "generation": asked.head.generation if asked.head is not None else 0,
-        "wrong": describe_invalidated_version(core, last_made) if last_made is not None else None,
+        "what": subject.kind,
+        "name": subject.name,
+        "partition": subject.partition,
+        "column": subject.column,
+        "column_stored": _is_column_stored(newest, subject.column),
+        "actuation": subject.head.actuation.hex() if subject.head is not None else "",
+        "generation": subject.head.generation if subject.head is not None else 0,
+        "wrong": describe_invalidated_version(core, last_written) if last_written is not None else None,
         "marks": _list_later_problems(core, newest),
-        "barred": list(map(plain_term, find_read_blockers(core, newest))) if newest is not None else [],
-        "unvouched": [plain_term(convert_cause_to_reason(cause)) for cause in unvouched],
-        "governed": _is_governed(core, asked.name) if asked.kind == "asset" else None,
-        "observed": asked.kind == "asset" and core.read_audit_mode().covers(asked.name),
+        "barred": list(map(reason_to_json, find_read_blockers(core, newest))) if newest is not None else [],
+        "unvouched": [reason_to_json(convert_cause_to_reason(cause)) for cause in unvouched],
+        "governed": _is_governed(core, subject.name) if subject.kind == "asset" else None,
+        "observed": subject.kind == "asset" and core.read_audit_mode().covers(subject.name),
         "intents": intents,
-        "intents_more": len(asked.intents) - len(shown),
-        "unasked": list_unsubmitted_step_rows(core, [asked.held] if asked.held is not None else []),
-        "refused": _list_integration_refusals(core, asked),
+        "intents_more": len(subject.intents) - len(shown),
+        "unasked": list_unsubmitted_step_rows(
+            core, [subject.held_run] if subject.held_run is not None else []
+        ),
+        "refused": _list_integration_refusals(core, subject),
         "member": core.identity.member,
         "realm": get_default_environment(core),
         "now": core.clock.now(),
@@ -216,17 +222,17 @@ def _is_column_stored(version: VerifiedRecord[MaterializationRecord] | None, col
     )
 
 
-def _belongs_to_other_coalition(core: CoalitionCore, asked: WhySubject) -> bool:
+def _belongs_to_other_coalition(core: CoalitionCore, subject: WhySubject) -> bool:
     """Whether nothing is known of an asset or a run here, and another coalition of this node could know more."""
-    if not core.coalitions.has_multiple or asked.intents or asked.head is not None:
+    if not core.coalitions.has_multiple or subject.intents or subject.head is not None:
         return False
-    if asked.kind == "run":
+    if subject.kind == "run":
         return any(
-            peer.store.list_intents(run=asked.name, limit=1)
+            peer.store.list_intents(run=subject.name, limit=1)
             for peer in core.coalitions.list_other_cores(core)
         )
-    return not _is_governed(core, asked.name) and any(
-        _is_governed(peer, asked.name) or list_asset_heads(peer, asked.name)
+    return not _is_governed(core, subject.name) and any(
+        _is_governed(peer, subject.name) or list_asset_heads(peer, subject.name)
         for peer in core.coalitions.list_other_cores(core)
     )
 
@@ -236,35 +242,45 @@ def _is_refusal_superseded_by_policy(core: CoalitionCore, refusal: BridgeRefusal
     if set(refusal["codes"]) != {"rules_not_published"}:
         return False
     for own in (coalition for coalition in core.coalitions.list_active_cores() if coalition.is_sole_member):
-        epochs = sorted(own.holdings.epochs.values(), key=lambda epoch: epoch.number)
+        epochs = sorted(own.record_set.epochs.values(), key=lambda epoch: epoch.number)
         earlier = [epoch.body.policies for epoch in epochs if epoch.body.started <= refusal["at"]]
-        if earlier[-1:] != [own.holdings.epoch.body.policies]:
+        if earlier[-1:] != [own.record_set.epoch.body.policies]:
             return True
     return False
 
 
-def _list_integration_refusals(core: CoalitionCore, asked: WhySubject) -> list[BridgeRefusal]:
+def _list_integration_refusals(core: CoalitionCore, subject: WhySubject) -> list[BridgeRefusal]:
     """The refusals of the bridge itself: of a run, or of an asset since its newest version and its newest intent."""
-    if asked.kind == "asset":
+    if subject.kind == "asset":
         newest = (
-            core.holdings.get(asked.head.actuation, MaterializationRecord) if asked.head is not None else None
+            core.record_set.get(subject.head.actuation, MaterializationRecord)
+            if subject.head is not None
+            else None
         )
         # The bridge may refuse something in the second of the intent.
-        times = [asked.intents[0].header.at - 1] if asked.intents else []
+        times = [subject.intents[0].header.at - 1] if subject.intents else []
         since = max([*times, newest.header.at if newest is not None else 0])
-        reported = _list_recent_refusals(core, lambda form: _is_refusal_about_asset(core, form, asked), since)
+        reported = _list_recent_refusals(
+            core, lambda report: _is_refusal_about_asset(core, report, subject), since
+        )
         reported = [refusal for refusal in reported if not _is_refusal_superseded_by_policy(core, refusal)]
         if newest is None:
             return reported
-        held = [_find_matching_report(answer, reported) for answer in explain_blocked_copies(core, newest)]
-        # The node's answer of now replaces its earlier ones. Only the store knows that it got none.
-        of_store = [refusal for refusal in reported if refusal["codes"] == ["copy_undecided"] and not held]
-        failures = [
-            refusal for refusal in reported if not any(code.startswith(COPY) for code in refusal["codes"])
+        copy_blockers = [
+            _find_matching_report(blocker, reported) for blocker in explain_blocked_copies(core, newest)
         ]
-        return [*failures, *of_store, *held]
-    runs = {asked.name} if asked.kind == "run" else {intent.body.run.run for intent in asked.intents}
-    return _list_recent_refusals(core, lambda form: form.run in runs)
+        # The node's answer of now replaces its earlier ones. Only the store knows that it got none.
+        store_reports = [
+            refusal for refusal in reported if refusal["codes"] == ["copy_undecided"] and not copy_blockers
+        ]
+        failures = [
+            refusal
+            for refusal in reported
+            if not any(code.startswith(COPY_CAUSE_PREFIX) for code in refusal["codes"])
+        ]
+        return [*failures, *store_reports, *copy_blockers]
+    runs = {subject.name} if subject.kind == "run" else {intent.body.run.run for intent in subject.intents}
+    return _list_recent_refusals(core, lambda report: report.run in runs)
 
 
 def _list_later_problems(
@@ -273,9 +289,9 @@ def _list_later_problems(
     """Problems that came later: revoked authority, an input that was found wrong, or a stricter policy."""
     if version is None or version.header.outcome != "promoted":
         return []
-    intent = core.holdings.get(version.body.intent, Intent)
+    intent = core.record_set.get(version.body.intent, Intent)
     marks = list_version_taints(core, intent, version) if intent is not None else []
-    message, epoch = describe_newly_withheld_columns(core, version.id), core.holdings.epoch
+    message, epoch = describe_newly_withheld_columns(core, version.id), core.record_set.epoch
     if message:
         mark: LaterProblem = {
             "record": epoch.id.hex(),
@@ -295,30 +311,30 @@ def _list_later_problems(
 
 def _load_sorted_intents(core: CoalitionCore, ids: Iterable[bytes]) -> tuple[VerifiedRecord[Intent], ...]:
     """The intents with these ids, the newest first."""
-    by_id = {record.id: record for record in core.holdings.get_all(ids, Intent)}
-    needed = {
+    by_id = {record.id: record for record in core.record_set.get_all(ids, Intent)}
+    upstream = {
         intent: _get_upstream_intent_ids(core, record) & by_id.keys() for intent, record in by_id.items()
     }
-    steps: dict[bytes, int] = {}
+    depths: dict[bytes, int] = {}
     # A run may ask for all of its steps in one second. Then an intent comes after those whose results it needs.
-    for intent in TopologicalSorter(needed).static_order():
-        steps[intent] = 1 + max((steps[earlier] for earlier in needed[intent]), default=0)
-    order = sorted(by_id.values(), key=lambda record: (record.header.at, steps[record.id], record.id))
+    for intent in TopologicalSorter(upstream).static_order():
+        depths[intent] = 1 + max((depths[earlier] for earlier in upstream[intent]), default=0)
+    order = sorted(by_id.values(), key=lambda record: (record.header.at, depths[record.id], record.id))
     return tuple(reversed(order))
 
 
 def _get_upstream_intent_ids(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> set[bytes]:
     return {
         version.body.intent
-        for version in core.holdings.get_all(intent.body.collect_input_ids(), MaterializationRecord)
+        for version in core.record_set.get_all(intent.body.collect_input_ids(), MaterializationRecord)
     }
 
 
 def _find_subject_by_name(core: CoalitionCore, name: str) -> WhySubject | None:
-    asked = _find_subject_by_run(core, name) or _find_subject_by_asset(core, name)
+    subject = _find_subject_by_run(core, name) or _find_subject_by_asset(core, name)
     return (
-        _find_subject_by_column(core, name) if asked is None or asked.is_unmaterialized else None
-    ) or asked
+        _find_subject_by_column(core, name) if subject is None or subject.is_unmaterialized else None
+    ) or subject
 
 
 def _find_subject_by_id(core: CoalitionCore, name: str) -> WhySubject | None:
@@ -332,7 +348,7 @@ def _find_subject_by_id(core: CoalitionCore, name: str) -> WhySubject | None:
             raise RequestRefusedError("not_found", f"This node has no record with the ID {name}.", 404, hint)
         return None
     record_id, kind = match["id"], match["kind"]
-    record = core.holdings.get(bytes.fromhex(record_id))
+    record = core.record_set.get(bytes.fromhex(record_id))
     intent = record if kind == "intent" else _find_related_intent(core, record)
     if not has_body_type(intent, Intent):
         raise RequestRefusedError(
@@ -349,10 +365,10 @@ def _find_related_intent(core: CoalitionCore, record: AnyRecord | None) -> AnyRe
     """The intent that a record is about: its body names the intent, or its first subject does, as in an approval."""
     if record is None:
         return None
-    named: Any = getattr(record.body, "intent", None)
-    candidates = [named] if isinstance(named, bytes) else list(record.header.subject)
+    intent_id: Any = getattr(record.body, "intent", None)
+    candidates = [intent_id] if isinstance(intent_id, bytes) else list(record.header.subject)
     return next(
-        (core.holdings.get(target) for target in candidates if core.store.find_existing_ids([target])), None
+        (core.record_set.get(target) for target in candidates if core.store.find_existing_ids([target])), None
     )
 
 
@@ -361,15 +377,15 @@ def _find_subject_by_run(core: CoalitionCore, name: str) -> WhySubject | None:
 
     If the run asked for the same work as another run, the intents are those of the other run.
     """
-    held = find_held_run(core, name)
-    own = {row.intent for row in core.store.list_intents(run=name)}
-    answered = {row.intent for row in core.store.list_run_rows(name) if row.intent}
-    intents = {*own, *answered, *core.store.find_intent_ids(core.coalition, run=name)}
-    if held is not None:
+    held_entry = find_held_run(core, name)
+    own_intents = {row.intent for row in core.store.list_intents(run=name)}
+    linked = {row.intent for row in core.store.list_run_rows(name) if row.intent}
+    intents = {*own_intents, *linked, *core.store.find_intent_ids(core.coalition, run=name)}
+    if held_entry is not None:
         # The run may wait for intents of another run.
-        intents |= {bytes.fromhex(step.intent) for step in held.steps if step.intent}
-    if intents or held is not None or any(form.run == name for _, form in core.refusals):
-        return WhySubject("run", name, _load_sorted_intents(core, intents), held=held)
+        intents |= {bytes.fromhex(step.intent) for step in held_entry.steps if step.intent}
+    if intents or held_entry is not None or any(report.run == name for _, report in core.refusals):
+        return WhySubject("run", name, _load_sorted_intents(core, intents), held_run=held_entry)
     if len(name) < ID_DIGITS_MIN:
         return None
     known = {
@@ -403,9 +419,9 @@ def _find_subject_by_asset(core: CoalitionCore, name: str, column: str = "") -> 
     asset = resolve_asset_id(core, text.removesuffix(column))
     realm = get_default_environment(core)
     heads = list_effective_heads(core, asset, realm=realm)
-    asking = _find_latest_intent_ids(core, asset, partition)
+    recent_intents = _find_latest_intent_ids(core, asset, partition)
     last = core.store.list_heads(build_head_name(asset, realm), partition, coalition=core.coalition)
-    if not last and not asking and (_is_run_id(text) or not _is_governed(core, asset)):
+    if not last and not recent_intents and (_is_run_id(text) or not _is_governed(core, asset)):
         return None
     chosen = [head for head in heads if partition in (None, head.partition)]
     if partition is None and len(chosen) > 1:
@@ -415,11 +431,11 @@ def _find_subject_by_asset(core: CoalitionCore, name: str, column: str = "") -> 
         )
     head = chosen[0] if chosen else None
     # If no version counts, the answer is about the one that was made last.
-    of_slot = [slot for slot in last if head is None or slot.partition == head.partition]
-    latest = of_slot[0] if len(of_slot) == 1 and of_slot[0] != head else None
+    partition_heads = [slot for slot in last if head is None or slot.partition == head.partition]
+    latest = partition_heads[0] if len(partition_heads) == 1 and partition_heads[0] != head else None
     ids = (slot.actuation for slot in (head, latest) if slot is not None)
-    behind = [version.body.intent for version in core.holdings.get_all(ids, MaterializationRecord)]
-    intents = {*asking, *behind}
+    version_intents = [version.body.intent for version in core.record_set.get_all(ids, MaterializationRecord)]
+    intents = {*recent_intents, *version_intents}
     return WhySubject("asset", asset, _load_sorted_intents(core, intents), partition, head, latest)
 
 
@@ -432,7 +448,7 @@ def _is_run_id(text: str) -> bool:
 
 def _find_latest_intent_ids(core: CoalitionCore, asset: str, partition: str | None) -> set[bytes]:
     """The newest intents that would make an asset. The own ones come first, so that no partner can hide them."""
-    limit = OF_ASSET_MAX if partition is None else -1
+    limit = ASSET_INTENTS_MAX if partition is None else -1
     candidates = chain.from_iterable(
         core.store.find_intent_ids(
             core.coalition, asset=asset, partition=partition, member=member, limit=limit, by_arrival=True
@@ -443,7 +459,7 @@ def _find_latest_intent_ids(core: CoalitionCore, asset: str, partition: str | No
     for candidate in candidates:
         if partition is None or _requests_partition(core.store.get([candidate])[0], asset, partition):
             newest.add(candidate)
-        if len(newest) == OF_ASSET_MAX:
+        if len(newest) == ASSET_INTENTS_MAX:
             break
     return newest
 
@@ -456,7 +472,7 @@ def _requests_partition(record: SignedRecord, asset: str, partition: str) -> boo
 
 
 def _is_governed(core: CoalitionCore, asset: str) -> bool:
-    governance = core.holdings.get_governance()
+    governance = core.record_set.get_governance()
     return governance is not None and governance.is_governed(asset)
 
 
@@ -470,20 +486,24 @@ def _build_not_found_error(core: CoalitionCore, name: str) -> RequestRefusedErro
         if core.read_audit_mode().patterns:
             hint = f"Runs in audit mode have no intents; see `comity audit-mode report`. {hint}"
         return RequestRefusedError("not_found", f"This node has no intents for run {name}.", 404, hint)
-    stored = list_recent_records(core, ("intent",), NEAR_AMONG_MAX)
+    stored = list_recent_records(core, ("intent",), SUGGESTION_CANDIDATES_MAX)
     newest = [intent.body for record in stored if (intent := try_decode_record(record, Intent)) is not None]
     assets = {group.asset for intent in newest for group in intent.classes}
-    for member in core.holdings.epoch.members.values():
+    for member in core.record_set.epoch.members.values():
         for domain in member.namespaces:
-            heads = core.store.list_domain_heads(domain, core.coalition, limit=NEAR_AMONG_MAX)
+            heads = core.store.list_domain_heads(domain, core.coalition, limit=SUGGESTION_CANDIDATES_MAX)
             assets |= {head.asset for head in heads}
-    own = f"{core.identity.member}/"
-    names = {asset.removeprefix(own) for asset in assets} | assets | set(list_partner_assets_in_policy(core))
+    own_prefix = f"{core.identity.member}/"
+    names = (
+        {asset.removeprefix(own_prefix) for asset in assets}
+        | assets
+        | set(list_partner_assets_in_policy(core))
+    )
     names |= {intent.run.run for intent in newest}
-    near = difflib.get_close_matches(parse_asset_partition(name)[0], sorted(names), n=NEAR_MAX)
+    suggestions = difflib.get_close_matches(parse_asset_partition(name)[0], sorted(names), n=SUGGESTIONS_MAX)
     hint = (
-        f"Similar names: {', '.join(near)}"
-        if near
+        f"Similar names: {', '.join(suggestions)}"
+        if suggestions
         else "To see this node's intents, run `comity intent list`."
     )
     message = (
@@ -500,17 +520,17 @@ def _select_decision(
     core: CoalitionCore, subject: WhySubject, intent: VerifiedRecord[Intent]
 ) -> Decision | None:
     """The decision that a question is about. An intent can be decided again after a version was made under it."""
-    named = [head.actuation for head in (subject.made, subject.head) if head is not None]
+    record_ids = [head.actuation for head in (subject.last_written, subject.head) if head is not None]
     if subject.kind in ("permit", "refusal", "start", "actuation"):
-        named = [bytes.fromhex(subject.name)]
-    for record in filter(None, map(core.holdings.get, named)):
-        decided = (
-            core.holdings.get(record.body.permit)
+        record_ids = [bytes.fromhex(subject.name)]
+    for record in filter(None, map(core.record_set.get, record_ids)):
+        decision_record = (
+            core.record_set.get(record.body.permit)
             if isinstance(record.body, Start | MaterializationRecord)
             else record
         )
-        if is_decision(decided) and decided.body.intent == intent.id:
-            return decided
+        if is_decision(decision_record) and decision_record.body.intent == intent.id:
+            return decision_record
     return find_latest_decision(core, intent)
 
 
@@ -526,30 +546,30 @@ def _select_column_outputs(subject: WhySubject, intent: Intent, permit: Permit) 
 
 def _list_withholding_classes(subject: WhySubject, intent: Intent, permit: Permit) -> list[str]:
     """The classes for which a permit withholds the column from an asset that declares no columns."""
-    meant, column = _select_column_outputs(subject, intent, permit), escape_column_name(subject.column)
-    return sorted({name for output in meant for name in output.find_withholding_classes(column)})
+    selected, column = _select_column_outputs(subject, intent, permit), escape_column_name(subject.column)
+    return sorted({name for output in selected for name in output.find_withholding_classes(column)})
 
 
 def _get_permit_governance(core: CoalitionCore, permit: Permit) -> Governance | None:
     """The policies under which a permit was given; None if this node does not hold them."""
-    epoch = core.holdings.epochs.get(permit.epoch)
+    epoch = core.record_set.epochs.get(permit.epoch)
     if epoch is None:
         return None
-    is_current = epoch.id == core.holdings.epoch.id
-    return core.holdings.get_governance() if is_current else core.holdings.compile_governance(epoch)
+    is_current = epoch.id == core.record_set.epoch.id
+    return core.record_set.get_governance() if is_current else core.record_set.compile_governance(epoch)
 
 
 def _list_column_class_origins(
     core: CoalitionCore, subject: WhySubject, intent: Intent, permit: Permit
 ) -> list[ColumnOrigin]:
-    meant = _select_column_outputs(subject, intent, permit)
-    governance = _get_permit_governance(core, permit) if meant else None
+    selected = _select_column_outputs(subject, intent, permit)
+    governance = _get_permit_governance(core, permit) if selected else None
     if governance is None:
         return []
-    column, declared = escape_column_name(subject.column), meant[0].group.columns
-    alike = (name for name in declared if compute_column_key(name) == compute_column_key(column))
-    column = column if column in declared else next(alike, column)
-    return find_column_origins(core, governance, intent, permit, meant[0], column)
+    column, declared = escape_column_name(subject.column), selected[0].group.columns
+    equivalent_names = (name for name in declared if compute_column_key(name) == compute_column_key(column))
+    column = column if column in declared else next(equivalent_names, column)
+    return find_column_origins(core, governance, intent, permit, selected[0], column)
 
 
 def _list_rule_obligations(core: CoalitionCore, permit: Permit) -> list[ReasonEntry]:
@@ -558,15 +578,15 @@ def _list_rule_obligations(core: CoalitionCore, permit: Permit) -> list[ReasonEn
     governance = _get_permit_governance(core, permit) if claims else None
     if governance is None:
         return []
-    votes = [core.holdings.get(vote) for vote in permit.votes]
-    named = {
+    votes = [core.record_set.get(vote) for vote in permit.votes]
+    rule_ids = {
         cause.rule
         for claim in claims
         for cause in collect_outcome_causes(get_outcomes_by_member(claim.index, votes).values())
     }
-    rules = [rule for bundle in governance.bundles for rule in bundle.rules.rules if rule.id in named]
+    rules = [rule for bundle in governance.policies for rule in bundle.rules.rules if rule.id in rule_ids]
     return [
-        plain_term(replace(convert_obligation_to_reason(term), rule=rule.id))
+        reason_to_json(replace(convert_obligation_to_reason(term), rule=rule.id))
         for rule in rules
         for term in rule.effects.obliges
     ]
@@ -576,9 +596,11 @@ def _summarize_written_versions(
     core: CoalitionCore, subject: WhySubject, intent: Intent, permit: VerifiedRecord[Permit]
 ) -> list[WrittenVersion]:
     """For each asset of a permit: the version that the question is about, or else the newest."""
-    named = {head.actuation.hex() for head in (subject.head, subject.made) if head} | {subject.name}
+    preferred_ids = {head.actuation.hex() for head in (subject.head, subject.last_written) if head} | {
+        subject.name
+    }
     by_asset: defaultdict[str, list[VerifiedRecord[MaterializationRecord]]] = defaultdict(list)
-    for record in core.holdings.list_by_subject(permit.id):
+    for record in core.record_set.list_by_subject(permit.id):
         if has_body_type(record, MaterializationRecord) and (record.member, record.header.outcome) == (
             permit.member,
             "promoted",
@@ -586,17 +608,24 @@ def _summarize_written_versions(
             by_asset[record.body.asset].append(record)
     rows: list[WrittenVersion] = []
     for asset, versions in by_asset.items():
-        meant = [version for version in versions if subject.partition in (None, version.body.partition)]
-        if not meant or (subject.kind == "asset" and asset != subject.name):
+        selected = [version for version in versions if subject.partition in (None, version.body.partition)]
+        if not selected or (subject.kind == "asset" and asset != subject.name):
             continue
         chosen = max(
-            meant, key=lambda version: (version.id.hex() in named, version.header.at, version.body.partition)
+            selected,
+            key=lambda version: (
+                version.id.hex() in preferred_ids,
+                version.header.at,
+                version.body.partition,
+            ),
         )
         read = match_permitted_partition(chosen.body, intent, permit.body)
-        beyond = read.list_withheld_columns(core.holdings.get) if read is not None else []
-        withheld, how = summarize_enforcement(chosen.body, beyond)
-        if "columns_not_allowed" in how:
-            how["columns_not_allowed"] = list(map(unescape_column_name, how["columns_not_allowed"]))
+        also_withheld = read.list_withheld_columns(core.record_set.get) if read is not None else []
+        withheld, enforcement = summarize_enforcement(chosen.body, also_withheld)
+        if "columns_not_allowed" in enforcement:
+            enforcement["columns_not_allowed"] = list(
+                map(unescape_column_name, enforcement["columns_not_allowed"])
+            )
         rows.append(
             {
                 "actuation": chosen.id.hex(),
@@ -605,7 +634,7 @@ def _summarize_written_versions(
                 "partitions": len({version.body.partition for version in versions}),
                 "columns": list(map(unescape_column_name, chosen.body.content.columns)),
                 "columns_withheld": list(map(unescape_column_name, withheld)),
-                **how,
+                **enforcement,
                 "wrong": describe_invalidated_version(core, chosen),
             }
         )
@@ -615,26 +644,26 @@ def _summarize_written_versions(
 def _explain_intent(
     core: CoalitionCore, subject: WhySubject, record: VerifiedRecord[Intent], code_before: str, codes: int
 ) -> ExplainedIntent:
-    decided = _select_decision(core, subject, record)
-    permit = decided if has_body_type(decided, Permit) else None
-    asked = intents_and_decisions.build_intent_details(core, record.id)
+    decision_record = _select_decision(core, subject, record)
+    permit = decision_record if has_body_type(decision_record, Permit) else None
+    intent_view = intents_and_decisions.build_intent_details(core, record.id)
     # `comity record show` has the signed record, for a verifier.
-    del asked["record"]
-    decision = _build_decision_view(core, decided) if decided is not None else None
+    del intent_view["record"]
+    decision = _build_decision_view(core, decision_record) if decision_record is not None else None
     # A permit may leave the asset out, because its code waits for a review.
     if decision is not None and subject.kind == "asset":
         for vote in decision["votes"]:
-            for group, judged_class in zip(record.body.classes, vote["classes"], strict=False):
+            for group, evaluated_group in zip(record.body.classes, vote["classes"], strict=False):
                 if group.asset == subject.name:
                     needs = add_review_details_to_needs(
                         core,
                         record,
-                        (CodedReason(**need) for need in judged_class["needs"]),
+                        (CodedReason(**need) for need in evaluated_group["needs"]),
                         asset=group.asset,
                     )
-                    judged_class["needs"] = list(map(plain_term, needs))
+                    evaluated_group["needs"] = list(map(reason_to_json, needs))
     return {
-        "intent": asked,
+        "intent": intent_view,
         "decision": decision,
         "work": _list_work_records(core, permit) if permit else [],
         "written": _summarize_written_versions(core, subject, record.body, permit) if permit else [],
@@ -646,8 +675,8 @@ def _explain_intent(
         "rule_obligations": _list_rule_obligations(core, permit.body) if permit else [],
         "code_before": code_before,
         "codes": codes,
-        "statements": _collect_code_statements(core, subject, record.body, decided)
-        if decided is not None
+        "statements": _collect_code_statements(core, subject, record.body, decision_record)
+        if decision_record is not None
         else {},
         "vouched": list_permit_vouchers(core, permit.body, subject.name if subject.kind == "asset" else "")
         if permit
@@ -656,37 +685,40 @@ def _explain_intent(
 
 
 def _collect_code_statements(
-    core: CoalitionCore, subject: WhySubject, intent: Intent, decided: Decision
+    core: CoalitionCore, subject: WhySubject, intent: Intent, decision_record: Decision
 ) -> dict[str, list[CodeStatement]]:
     """By asset: the authorships and reviews that the votes of a decision counted."""
-    ask = core.holdings.get(decided.body.ask, VoteRequest)
-    if ask is None or not any(
+    vote_request = core.record_set.get(decision_record.body.ask, VoteRequest)
+    if vote_request is None or not any(
         is_unexpired_code_statement(record, 0)
-        for record in core.holdings.get_all(ask.body.relied, Observation)
+        for record in core.record_set.get_all(vote_request.body.relied, Observation)
     ):
         return {}
-    cases = (
-        rebuild_evaluation_context(core, vote) for vote in core.holdings.get_all(decided.body.votes, Vote)
+    contexts = (
+        rebuild_evaluation_context(core, vote)
+        for vote in core.record_set.get_all(decision_record.body.votes, Vote)
     )
     return {
         group.asset: [build_statement_summary(core, statement.record) for statement in signed]
-        for group, code in zip(intent.classes, find_common_code_statements(filter(None, cases)), strict=False)
+        for group, code in zip(
+            intent.classes, find_common_code_statements(filter(None, contexts)), strict=False
+        )
         if (signed := (*code.authorships, *code.reviews))
         and (subject.kind != "asset" or group.asset == subject.name)
     }
 
 
-def _compute_code_history(asked: WhySubject) -> list[tuple[str, int]]:
+def _compute_code_history(subject: WhySubject) -> list[tuple[str, int]]:
     """For each intent: the code that its step had just before, and how many versions its code had.
 
     After a deployment, a held run is asked for again with the new code.
     """
     steps: defaultdict[tuple[str, str, str], list[bytes]] = defaultdict(list)
     history: list[tuple[str, list[bytes]]] = []
-    for record in reversed(asked.intents):
+    for record in reversed(subject.intents):
         run = record.body.run
         # The intents of one run may name other runs: it replaces one, or waits for the same work.
-        digests = steps[record.member, "" if asked.kind == "run" else run.run, run.step]
+        digests = steps[record.member, "" if subject.kind == "run" else run.run, run.step]
         digest = record.body.code.digest
         before = digests[-1] if digests and digests[-1] != digest else b""
         digests.append(digest)
@@ -695,12 +727,12 @@ def _compute_code_history(asked: WhySubject) -> list[tuple[str, int]]:
     return [(before, len(set(digests))) for before, digests in reversed(history)]
 
 
-def _build_decision_view(core: CoalitionCore, decided: Decision) -> ExplainedDecision:
+def _build_decision_view(core: CoalitionCore, decision_record: Decision) -> ExplainedDecision:
     """A decision, with the quorum of its epoch; 0 if this node does not hold the epoch."""
-    epoch = core.holdings.epochs.get(decided.body.epoch)
+    epoch = core.record_set.epochs.get(decision_record.body.epoch)
     quorum = epoch.quorum if epoch is not None else 0
     shown: ExplainedDecision = {
-        **intents_and_decisions.build_decision_details(core, decided.id),
+        **intents_and_decisions.build_decision_details(core, decision_record.id),
         "quorum": quorum,
     }
     del shown["record"]
@@ -710,16 +742,16 @@ def _build_decision_view(core: CoalitionCore, decided: Decision) -> ExplainedDec
 def _list_work_records(core: CoalitionCore, permit: AnyRecord) -> list[WorkRecord]:
     """The newest starts and actuations under a permit, the oldest first."""
     rows: list[WorkRecord] = []
-    for record in core.holdings.list_by_subject(permit.id):
+    for record in core.record_set.list_by_subject(permit.id):
         body = record.body
         if isinstance(body, Start | MaterializationRecord) and record.member == permit.member:
-            wrong = describe_invalidated_version(core, record)
+            invalidation = describe_invalidated_version(core, record)
             rows.append(
                 {
                     "record": record.id.hex(),
                     "kind": record.header.kind,
-                    "state": wrong["state"] if wrong is not None else record.header.outcome,
-                    "wrong": wrong,
+                    "state": invalidation["state"] if invalidation is not None else record.header.outcome,
+                    "wrong": invalidation,
                     "marks": _list_later_problems(core, record)
                     if has_body_type(record, MaterializationRecord)
                     else [],
@@ -734,7 +766,7 @@ def _list_work_records(core: CoalitionCore, permit: AnyRecord) -> list[WorkRecor
             )
     # A start and its actuation may have the same second.
     rows.sort(key=lambda row: (row["at"], row["kind"] != "start", row["record"]))
-    return rows[-WORK_MAX:]
+    return rows[-WORK_RECORDS_MAX:]
 
 
 def _list_discard_reasons(core: CoalitionCore, staged: AnyRecord) -> list[ReasonEntry]:
@@ -742,28 +774,30 @@ def _list_discard_reasons(core: CoalitionCore, staged: AnyRecord) -> list[Reason
     if staged.header.outcome != "staged":
         return []
     return [
-        plain_term(convert_cause_to_reason(check))
+        reason_to_json(convert_cause_to_reason(check))
         for row in list_writer_verifications(core, staged)
         for check in row.body.checks
     ]
 
 
-def _is_refusal_about_asset(core: CoalitionCore, form: RefusalRequest, asked: WhySubject) -> bool:
+def _is_refusal_about_asset(core: CoalitionCore, report: RefusalRequest, subject: WhySubject) -> bool:
     """Whether a refusal is about an asset, unless its run has asked only for other partitions of it."""
-    if asked.name not in form.assets:
+    if subject.name not in report.assets:
         return False
-    if not asked.partition:
+    if not subject.partition:
         return True
-    of_run = core.store.get(core.store.find_intent_ids(core.coalition, run=form.run))
-    return not of_run or any(_requests_partition(record, asked.name, asked.partition) for record in of_run)
+    of_run = core.store.get(core.store.find_intent_ids(core.coalition, run=report.run))
+    return not of_run or any(
+        _requests_partition(record, subject.name, subject.partition) for record in of_run
+    )
 
 
-def _find_matching_report(answer: BridgeRefusal, reported: Iterable[BridgeRefusal]) -> BridgeRefusal:
+def _find_matching_report(current: BridgeRefusal, reported: Iterable[BridgeRefusal]) -> BridgeRefusal:
     """A step's own report of the node's answer, with its time and run, if the answer is still the same."""
-    reasons = format_clause(answer["message"]).partition(": ")[2]
+    reasons = format_clause(current["message"]).partition(": ")[2]
     return next(
         (refusal for refusal in reported if format_clause(refusal["message"]).endswith(f": {reasons}")),
-        answer,
+        current,
     )
 
 
@@ -775,11 +809,11 @@ def _list_recent_refusals(
     The refusal of a copy follows the version, mostly within the same second.
     """
     refusals = [
-        (at, form)
-        for at, form in reversed(core.refusals)
-        if (at > since or (at == since and is_copy_refusal(form))) and concerns(form)
+        (at, report)
+        for at, report in reversed(core.refusals)
+        if (at > since or (at == since and is_copy_refusal(report))) and concerns(report)
     ]
     return [
-        {"at": at, "run": form.run, "step": form.step, "message": form.message, "codes": form.codes}
-        for at, form in refusals[:REFUSALS_SHOWN_MAX]
+        {"at": at, "run": report.run, "step": report.step, "message": report.message, "codes": report.codes}
+        for at, report in refusals[:REFUSALS_SHOWN_MAX]
     ]

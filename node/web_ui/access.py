@@ -33,7 +33,7 @@ from comity.node.api.access import (
 )
 from comity.node.api.metrics_routes import is_loopback_host
 from comity.node.client.problems import ErrorResponse
-from comity.node.node_dir.oidc_client import RETURN_PATH
+from comity.node.node_dir.oidc_client import REDIRECT_PATH
 from comity.node.web_ui.sessions import Session, SessionStore
 
 BODY_BYTES_MAX: Final = 65_536
@@ -42,16 +42,16 @@ BODY_TIMEOUT_S: Final = 10.0
 """Seconds for the whole body, over the loopback."""
 REQUESTS_MAX: Final = 96
 """Open requests at one time: the event streams, and the other requests of all tabs."""
-STRANGERS_MAX: Final = 16
+ANONYMOUS_READS_MAX: Final = 16
 """Requests without a session whose bodies are read at one time. Any program on this machine reaches the port. A
 browser sends its login at once."""
-COOKIE: Final = "comity_page"
+COOKIE_NAME: Final = "comity_page"
 HOST_PREFIX: Final = "__Host-"
 """Browsers keep a cookie with this prefix only if it came over TLS, and send it to no other host."""
 COOKIES_MAX: Final = 8
 """Cookies with the page's name that are checked. Another program on this machine may have set some of them."""
 KEY_HEADER: Final = b"x-comity-page-key"
-LOGIN: Final = "/api/login"
+LOGIN_PATH: Final = "/api/login"
 
 _CONTENT_SECURITY_POLICY: Final = (
     b"default-src 'none'",
@@ -79,7 +79,7 @@ SECURITY_HEADERS: Final = (
 )
 """Headers of each answer. They forbid content of other hosts, inline scripts and styles, frames, and caching."""
 
-_body: Final = partial(read_body, bytes_max=BODY_BYTES_MAX, within_s=BODY_TIMEOUT_S)
+_read_limited_body: Final = partial(read_body, bytes_max=BODY_BYTES_MAX, timeout_s=BODY_TIMEOUT_S)
 
 log = structlog.get_logger("comity.node.page")
 
@@ -118,11 +118,11 @@ class WebUiAccessMiddleware:
     ) -> None:
         self._app = app
         self._sessions = sessions
-        self._cookie = f"{COOKIE}_{port}"
+        self._cookie = f"{COOKIE_NAME}_{port}"
         self._public = public
         self._count = count
-        self._open = 0
-        self._stranger_reads: dict[trio.CancelScope, None] = {}
+        self._open_requests = 0
+        self._anonymous_reads: dict[trio.CancelScope, None] = {}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "websocket":
@@ -139,7 +139,7 @@ class WebUiAccessMiddleware:
                 message = {**message, "headers": [*message.get("headers", ()), *SECURITY_HEADERS]}
             await send(message)
 
-        self._open += 1
+        self._open_requests += 1
         try:
             origin = self._resolve_origin(scope)
             session = self._find_session(scope, origin) if origin is not None else None
@@ -151,12 +151,14 @@ class WebUiAccessMiddleware:
                 scope.setdefault("state", {}).update(session=session, origin=origin)
                 await self._read_body_and_forward(session, scope, receive, send_with_security_headers)
         finally:
-            self._open -= 1
+            self._open_requests -= 1
             self._count("page", status)
             # Paths hold ids and names of assets. Cookies, codes and bodies are never logged. Successful GET requests
             # are logged at level debug, because the page repeats them whenever something changes.
-            tell = log.debug if scope["method"] == "GET" and status < HTTPStatus.BAD_REQUEST else log.info
-            tell("page_request", method=scope["method"], path=scope["path"], role=role, status=status)
+            log_request = (
+                log.debug if scope["method"] == "GET" and status < HTTPStatus.BAD_REQUEST else log.info
+            )
+            log_request("page_request", method=scope["method"], path=scope["path"], role=role, status=status)
 
     def _resolve_origin(self, scope: Scope) -> WebUiOrigin | None:
         """Return the page's address at the host that a request names. None if the page is not served there."""
@@ -184,11 +186,11 @@ class WebUiAccessMiddleware:
                 )
                 return 403, ErrorResponse("host_wrong", message, hint)
             return 403, ErrorResponse("origin_wrong", "This request did not come from the node's web UI.")
-        if self._open > REQUESTS_MAX:
+        if self._open_requests > REQUESTS_MAX:
             return 503, ErrorResponse(
                 "busy", f"The node is already handling {REQUESTS_MAX} requests. Try again shortly."
             )
-        if path.startswith("/api/") and not f"{path}/".startswith(f"{LOGIN}/") and session is None:
+        if path.startswith("/api/") and not f"{path}/".startswith(f"{LOGIN_PATH}/") and session is None:
             hint = "Run `comity page` to get a new link."
             return 401, ErrorResponse(
                 "session_ended", "You are not signed in, or your session has expired.", hint
@@ -198,7 +200,9 @@ class WebUiAccessMiddleware:
     async def _read_body_and_forward(
         self, session: Session | None, scope: Scope, receive: Receive, send: Send
     ) -> None:
-        body = await (_body(receive) if session is not None else self._read_anonymous_body(receive))
+        body = await (
+            _read_limited_body(receive) if session is not None else self._read_anonymous_body(receive)
+        )
         if body is None:
             message = (
                 f"The request body must be at most {BODY_BYTES_MAX} bytes and must arrive within"
@@ -210,51 +214,53 @@ class WebUiAccessMiddleware:
 
     async def _read_anonymous_body(self, receive: Receive) -> bytes | None:
         """Read the body of a request without a session. If too many are being read, the oldest one is cancelled."""
-        if len(self._stranger_reads) >= STRANGERS_MAX:
-            oldest = next(iter(self._stranger_reads))
-            del self._stranger_reads[oldest]
+        if len(self._anonymous_reads) >= ANONYMOUS_READS_MAX:
+            oldest = next(iter(self._anonymous_reads))
+            del self._anonymous_reads[oldest]
             oldest.cancel()
         with trio.CancelScope() as scope:
-            self._stranger_reads[scope] = None
+            self._anonymous_reads[scope] = None
             try:
-                return await _body(receive)
+                return await _read_limited_body(receive)
             finally:
-                self._stranger_reads.pop(scope, None)
+                self._anonymous_reads.pop(scope, None)
         return None
 
     def _find_session(self, scope: Scope, origin: WebUiOrigin) -> Session | None:
         key = _get_header(scope, KEY_HEADER)
-        held = _parse_cookie_values(_get_header(scope, b"cookie"), origin.cookie) if key else []
-        return next((match for value in held if (match := self._sessions.find(value, key)) is not None), None)
+        cookie_values = _parse_cookie_values(_get_header(scope, b"cookie"), origin.cookie) if key else []
+        return next(
+            (match for value in cookie_values if (match := self._sessions.find(value, key)) is not None), None
+        )
 
 
-def _get_header(scope: Scope, wanted: bytes) -> str:
-    values = [value for name, value in scope["headers"] if name == wanted]
+def _get_header(scope: Scope, header_name: bytes) -> str:
+    values = [value for name, value in scope["headers"] if name == header_name]
     # If a header is there twice, neither value is used.
     return values[0].decode("latin-1") if len(values) == 1 else ""
 
 
-def _parse_cookie_values(header: str, wanted: str) -> list[str]:
+def _parse_cookie_values(header: str, cookie_name: str) -> list[str]:
     """Return the values of the cookies with this name, at most `COOKIES_MAX`.
 
     A browser sends the cookies of every program on this machine, whatever they hold. `http.cookies` stops reading at
     the first value that it does not accept, such as JSON.
     """
     pairs = (cookie.strip().partition("=") for cookie in header.split(";"))
-    return [value for name, _, value in pairs if name == wanted][:COOKIES_MAX]
+    return [value for name, _, value in pairs if name == cookie_name][:COOKIES_MAX]
 
 
-def _is_from_own_origin(scope: Scope, own: str) -> bool:
+def _is_from_own_origin(scope: Scope, own_origin: str) -> bool:
     """Return whether a request comes from the page itself, or from somebody who typed the address.
 
     Browsers name the origin of every request that may change something. They say of every request whether it is of the
     same origin. Another port of this machine is another origin, but the same site.
     """
-    if (scope["method"], scope["path"]) == ("GET", RETURN_PATH):
+    if (scope["method"], scope["path"]) == ("GET", REDIRECT_PATH):
         # The provider sends the browser here. The answer is the page's own file, which holds no secret.
         return True
     origin = _get_header(scope, b"origin")
-    if origin and origin != own:
+    if origin and origin != own_origin:
         return False
     if scope["method"] not in ("GET", "HEAD") and not origin:
         return False

@@ -20,7 +20,7 @@ Json: TypeAlias = Any
 
 ASSETS_MAX: Final = 500
 """Data sets in one answer, the nearest. Somebody looks through a list, and a drawing has fewer."""
-NAMED_MAX: Final = 20
+LISTED_ITEMS_MAX: Final = 20
 """Columns in one list, and conditions of one data set. The others are counted."""
 
 
@@ -34,9 +34,9 @@ def build_lineage_view(core: CoalitionCore, target: bytes) -> Json:
     versions: dict[str, list[LineageVersion]] = {}
     for version in chain["actuations"]:
         versions.setdefault(version["asset"], []).append(version)
-    asset_of = {version["actuation"]: version["asset"] for version in chain["actuations"]}
+    asset_by_version = {version["actuation"]: version["asset"] for version in chain["actuations"]}
     assets = [
-        _summarize_asset_versions(group) | {"inputs": _list_input_assets(asset, group, asset_of)}
+        _summarize_asset_versions(group) | {"inputs": _list_input_assets(asset, group, asset_by_version)}
         for asset, group in list(versions.items())[:ASSETS_MAX]
     ]
     return {
@@ -52,8 +52,10 @@ def build_lineage_view(core: CoalitionCore, target: bytes) -> Json:
 def _summarize_asset_versions(group: list[LineageVersion]) -> Json:
     """Return one data set, with what was decided on its versions and what became of them."""
     nearest = group[0]
-    terms = (term for version in group for term in version.get("obligations", ()))
-    conditions = list(dict.fromkeys(term["message"] or term["code"] for term in terms))
+    obligations = (obligation for version in group for obligation in version.get("obligations", ()))
+    conditions = list(
+        dict.fromkeys(obligation["message"] or obligation["code"] for obligation in obligations)
+    )
     return {
         "asset": nearest["asset"],
         "member": nearest["member"],
@@ -64,7 +66,7 @@ def _summarize_asset_versions(group: list[LineageVersion]) -> Json:
         "partitions": len({version["partition"] for version in group}),
         "modes": dict(Counter(version.get("mode", "unknown") for version in group)),
         "left_out": _group_withheld_columns(group),
-        "conditions": conditions[:NAMED_MAX],
+        "conditions": conditions[:LISTED_ITEMS_MAX],
         "conditions_count": len(conditions),
         "wrong": sum(version["state"] != "promoted" or bool(version["against"]) for version in group),
         "marked": sum(bool(version.get("marks")) for version in group),
@@ -73,14 +75,14 @@ def _summarize_asset_versions(group: list[LineageVersion]) -> Json:
 
 def _iter_withholding_evidence(version: LineageVersion) -> Iterator[tuple[str, str]]:
     """Yield the columns that a version's permit does not allow, each after what the record shows about it."""
-    withheld, lacking = version.get("columns_withheld", ()), version.get("columns_not_allowed", ())
+    withheld, not_allowed = version.get("columns_withheld", ()), version.get("columns_not_allowed", ())
     if "columns_unnamed" in version:
         yield from (("withheld", column) for column in withheld)
-        yield from (("lacking", column) for column in lacking)
+        yield from (("lacking", column) for column in not_allowed)
         return
     evidence = "absent" if version.get("enforcement") == "checked" else "lacking"
     is_unseen = not version["columns"] and version.get("enforcement") != "applied"
-    yield from (("unseen" if is_unseen else evidence, column) for column in (*withheld, *lacking))
+    yield from (("unseen" if is_unseen else evidence, column) for column in (*withheld, *not_allowed))
 
 
 def _group_withheld_columns(group: list[LineageVersion]) -> list[Json]:
@@ -90,16 +92,18 @@ def _group_withheld_columns(group: list[LineageVersion]) -> list[Json]:
     for (evidence, column), count in counts.items():
         columns.setdefault((evidence, count == len(group)), []).append(unescape_column_name(column))
     return [
-        {"evidence": evidence, "in_all": in_all, "columns": names[:NAMED_MAX], "count": len(names)}
+        {"evidence": evidence, "in_all": in_all, "columns": names[:LISTED_ITEMS_MAX], "count": len(names)}
         for (evidence, in_all), names in columns.items()
     ]
 
 
-def _list_input_assets(asset: str, group: list[LineageVersion], asset_of: Mapping[str, str]) -> list[str]:
+def _list_input_assets(
+    asset: str, group: list[LineageVersion], asset_by_version: Mapping[str, str]
+) -> list[str]:
     """Return the other data sets that these versions were made from, each once."""
     inputs: list[str] = []
     for version in group:
         inputs += version["inputs"]
         inputs += (source for crossing in version.get("crossings", ()) for source in crossing["actuations"])
-    named = dict.fromkeys(asset_of.get(source, asset) for source in inputs)
-    return [name for name in named if name != asset]
+    input_assets = dict.fromkeys(asset_by_version.get(source, asset) for source in inputs)
+    return [name for name in input_assets if name != asset]

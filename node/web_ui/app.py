@@ -33,14 +33,14 @@ from comity.node.api.context import (
 from comity.node.api.http_server import open_port, serve
 from comity.node.api.operations import OperationGroup
 from comity.node.api.request_coalition import find_cores_with_subject
-from comity.node.client.coalition_choice import COALITION
+from comity.node.client.coalition_choice import COALITION_HEADER
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.agent_sql import fetch_statement_field
 from comity.node.core.peers import PeerConnection
 from comity.node.core.service import CoalitionService
 from comity.node.derived_state.approvers import list_approvals_by_key, list_credential_summaries
 from comity.node.intents.submitted_records import submit_record
-from comity.node.node_dir.oidc_client import RETURN_PATH, OidcProvider
+from comity.node.node_dir.oidc_client import REDIRECT_PATH, OidcProvider
 from comity.node.notify.change_polling import ChangeWatcher
 from comity.node.pooling.site import Site
 from comity.node.store.rows import DAY_S
@@ -49,7 +49,7 @@ from comity.node.views import node_state as views
 from comity.node.views import uses as asset_uses
 from comity.node.views.uses import Period
 from comity.node.web_ui import views as page_views
-from comity.node.web_ui.access import LOGIN, WebUiAccessMiddleware, WebUiOrigin
+from comity.node.web_ui.access import LOGIN_PATH, WebUiAccessMiddleware, WebUiOrigin
 from comity.node.web_ui.ancestors import build_lineage_view
 from comity.node.web_ui.daily_decisions import DailyDecisionCounter
 from comity.node.web_ui.events import EventStream
@@ -66,11 +66,11 @@ CONNECTIONS_MAX: Final = 128
 """Browsers keep up to six connections each: one for the stream of events, and the others for requests."""
 FETCH_S: Final = 10.0
 """Seconds that a request may wait for a record that another member holds."""
-TAKEN: Final = frozenset({"launch_ticket", "observation", "revocation"})
+ACCEPTED_RECORD_KINDS: Final = frozenset({"launch_ticket", "observation", "revocation"})
 """The kinds of records that the page submits: an approval, its withdrawal, and the ticket of a held run. Commands
 submit all other kinds."""
-_FOLDER: Final = Path(__file__).parent / "static"
-_TYPES: Final = {
+_STATIC_FOLDER: Final = Path(__file__).parent / "static"
+_MEDIA_TYPES: Final = {
     ".html": "text/html; charset=utf-8",
     ".css": "text/css; charset=utf-8",
     ".js": "text/javascript; charset=utf-8",
@@ -111,8 +111,8 @@ class WebUiCoalition:
 
     service: CoalitionService
     watch: ChangeWatcher
-    listens: Callable[[], tuple[str, ...]]
-    seen: Callable[[], Mapping[str, PeerConnection]]
+    get_listen_addresses: Callable[[], tuple[str, ...]]
+    get_peer_connections: Callable[[], Mapping[str, PeerConnection]]
     runners: RunnerManager
     site: Site
     days: DailyDecisionCounter = field(default_factory=DailyDecisionCounter)
@@ -156,16 +156,16 @@ class WebUi:
             )
         return f"{self.address}#code={self.sessions.create_login_code(role)}"
 
-    async def serve(self, where: str, *, task_status: trio.TaskStatus[tuple[str, int]]) -> None:
+    async def serve(self, listen_address: str, *, task_status: trio.TaskStatus[tuple[str, int]]) -> None:
         """Serve the page on a loopback port until cancelled. Report the address as soon as it listens.
 
         Raises:
             ConfigError: the port is taken.
         """
-        with open_port(where, "page.listen") as listener:
+        with open_port(listen_address, "page.listen") as listener:
             bound: tuple[str, int] = listener.getsockname()[:2]
             host = f"[{bound[0]}]" if ":" in bound[0] else bound[0]
-            door = WebUiAccessMiddleware(
+            middleware = WebUiAccessMiddleware(
                 self._dispatch_request, self.sessions, bound[1], self.count, self.public
             )
             self.address = f"{self.public or f'http://{host}:{bound[1]}'}/"
@@ -175,7 +175,7 @@ class WebUi:
                     self._logins = (
                         OidcLoginFlow(self.provider, self.sessions, nursery) if self.provider else None
                     )
-                    await serve(door, listener, connections_max=CONNECTIONS_MAX)
+                    await serve(middleware, listener, connections_max=CONNECTIONS_MAX)
                     nursery.cancel_scope.cancel()
             finally:
                 self.address = ""
@@ -186,35 +186,38 @@ class WebUi:
 
         @router.get("/overview")
         async def get_overview() -> Response:
-            coalitions = [(shown.service, shown.seen()) for shown in self.coalitions.values()]
+            coalitions = [
+                (coalition.service, coalition.get_peer_connections())
+                for coalition in self.coalitions.values()
+            ]
             return build_json_response(await self._overview.get_overview(coalitions))
 
         return router
 
     async def _dispatch_request(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass a request to the routes of the coalition that it names, or else to those of the first one."""
-        named = dict(scope["headers"]).get(COALITION.lower().encode(), b"").decode("latin-1")
-        if named not in self.coalitions:
+        coalition_id = dict(scope["headers"]).get(COALITION_HEADER.lower().encode(), b"").decode("latin-1")
+        if coalition_id not in self.coalitions:
             first = next(iter(self.coalitions.values())).service.core
-            present = (core.coalition.hex() for core in first.coalitions.list_active_cores())
-            named = next(coalition for coalition in present if coalition in self.coalitions)
-        if named not in self._applications:
-            shown = self.coalitions[named]
-            require_here = partial(_require_item_in_coalition, shown.service)
+            active_ids = (core.coalition.hex() for core in first.coalitions.list_active_cores())
+            coalition_id = next(coalition for coalition in active_ids if coalition in self.coalitions)
+        if coalition_id not in self._applications:
+            selected = self.coalitions[coalition_id]
+            require_in_coalition = partial(_require_item_in_coalition, selected.service)
             groups = (
                 _build_login_routes(self.sessions, self._logins),
                 self._build_overview_routes(),
-                _build_view_routes(shown),
-                _build_user_routes(shown, self.coalitions, self.sessions),
-                build_result_routes(shown.service, shown.runners, require_here),
-                build_pooled_query_routes(shown.service, shown.site, require_here),
-                self.reports.build_routes(named) if self.reports else OperationGroup(),
+                _build_view_routes(selected),
+                _build_user_routes(selected, self.coalitions, self.sessions),
+                build_result_routes(selected.service, selected.runners, require_in_coalition),
+                build_pooled_query_routes(selected.service, selected.site, require_in_coalition),
+                self.reports.build_routes(coalition_id) if self.reports else OperationGroup(),
                 _build_static_routes(has_provider=self._logins is not None),
             )
-            self._applications[named] = build_starlette_app(
-                [route for group in groups for route in group.listed]
+            self._applications[coalition_id] = build_starlette_app(
+                [route for group in groups for route in group.operations]
             )
-        await self._applications[named](scope, receive, send)
+        await self._applications[coalition_id](scope, receive, send)
 
 
 def _require_session(request: Request) -> Session:
@@ -229,28 +232,28 @@ def _build_login_routes(sessions: SessionStore, logins: OidcLoginFlow | None) ->
 
     def build_session_response(session: Session, request: Request) -> Response:
         origin: WebUiOrigin = request.scope["state"]["origin"]
-        answer = build_json_response(
-            {"key": session.key, "role": session.role, "seconds": round(sessions.lasts_s)}
+        response = build_json_response(
+            {"key": session.key, "role": session.role, "seconds": round(sessions.lifetime_s)}
         )
-        answer.headers["set-cookie"] = origin.format_session_cookie(session, sessions.lasts_s)
-        return answer
+        response.headers["set-cookie"] = origin.format_session_cookie(session, sessions.lifetime_s)
+        return response
 
     if logins is not None:
 
-        @router.post(f"{LOGIN}/begin")
+        @router.post(f"{LOGIN_PATH}/begin")
         async def begin_provider_login(request: Request, *, silent: bool = False) -> Response:
             return build_json_response(
                 await logins.begin(request.scope["state"]["origin"].url, silent=silent)
             )
 
-        @router.post(f"{LOGIN}/finish")
+        @router.post(f"{LOGIN_PATH}/finish")
         async def finish_provider_login(form: FinishLoginRequest, request: Request) -> Response:
             origin: WebUiOrigin = request.scope["state"]["origin"]
             return build_session_response(
                 await logins.finish(origin.url, form.ticket, form.state, form.code), request
             )
 
-    @router.post(LOGIN)
+    @router.post(LOGIN_PATH)
     async def log_in_with_link(form: LinkLoginRequest, request: Request) -> Response:
         session = sessions.redeem_login_code(form.code)
         if session is None:
@@ -267,28 +270,33 @@ def _build_login_routes(sessions: SessionStore, logins: OidcLoginFlow | None) ->
     async def log_out(request: Request) -> Response:
         sessions.close_session(_require_session(request))
         origin: WebUiOrigin = request.scope["state"]["origin"]
-        answer = build_json_response({})
-        answer.headers["set-cookie"] = origin.format_expired_cookie()
-        return answer
+        response = build_json_response({})
+        response.headers["set-cookie"] = origin.format_expired_cookie()
+        return response
 
     return router
 
 
 async def _require_item_in_coalition(service: CoalitionService, name: str) -> None:
     """Send the browser to the coalition that knows a record, an asset or a run, if this one does not."""
-    knowing = await service.call(find_cores_with_subject, service.core, name) if service.beside else []
-    if knowing and service.core not in knowing:
-        there = knowing[0]
+    matching_cores = (
+        await service.call(find_cores_with_subject, service.core, name) if service.other_services else []
+    )
+    if matching_cores and service.core not in matching_cores:
+        other_core = matching_cores[0]
         raise RequestRefusedError(
-            "coalition_other", f"This item belongs to the coalition {there.name}.", 409, there.coalition.hex()
+            "coalition_other",
+            f"This item belongs to the coalition {other_core.name}.",
+            409,
+            other_core.coalition.hex(),
         )
 
 
-def _build_view_routes(page: WebUiCoalition) -> OperationGroup:
+def _build_view_routes(coalition: WebUiCoalition) -> OperationGroup:
     """Return the routes that show the node's state, waiting and decided intents, and explanations."""
     router = OperationGroup(prefix="/api")
-    service, core = page.service, page.service.core
-    require_here = partial(_require_item_in_coalition, service)
+    service, core = coalition.service, coalition.service.core
+    require_in_coalition = partial(_require_item_in_coalition, service)
 
     @router.get("/coalitions")
     async def list_coalitions() -> Response:
@@ -297,9 +305,11 @@ def _build_view_routes(page: WebUiCoalition) -> OperationGroup:
     @router.get("/people")
     async def get_status(request: Request) -> Response:
         role = _require_session(request).role
-        connected, seen = service.get_connected_members(), page.seen()
-        shown = await service.call(views.build_node_status, core, connected, page.listens(), seen)
-        return build_json_response(shown | {"role": role, "coalitions": 1 + len(service.beside)})
+        connected, peer_connections = service.get_connected_members(), coalition.get_peer_connections()
+        view = await service.call(
+            views.build_node_status, core, connected, coalition.get_listen_addresses(), peer_connections
+        )
+        return build_json_response(view | {"role": role, "coalitions": 1 + len(service.other_services)})
 
     @router.get("/waiting")
     async def list_waiting_intents(key: PublicKeyText = "") -> Response:
@@ -307,47 +317,49 @@ def _build_view_routes(page: WebUiCoalition) -> OperationGroup:
 
     @router.get("/decided")
     async def list_decided_intents() -> Response:
-        reading = page.days.read_new_permits(core)
-        while await service.call(partial(next, reading, "end")) is None:
+        reader = coalition.days.read_new_permits(core)
+        while await service.call(partial(next, reader, "end")) is None:
             pass
-        shown = await service.call(page_views.build_decided_view, core)
-        return build_json_response(shown | await service.call(page.days.build_chart_data, core))
+        view = await service.call(page_views.build_decided_view, core)
+        return build_json_response(view | await service.call(coalition.days.build_chart_data, core))
 
     @router.get("/why")
     async def get_explanation(name: Name) -> Response:
-        await require_here(name)
+        await require_in_coalition(name)
         await service.fetch_missing_records(partial(page_views.find_missing_votes, core, name), FETCH_S)
         return build_json_response(await service.call(page_views.build_explanation_view, core, name))
 
     @router.get("/lineage")
     async def get_lineage(name: Name) -> Response:
-        await require_here(name)
+        await require_in_coalition(name)
         target = await fetch_lineage(service, name)
         return build_json_response(await service.call(build_lineage_view, core, target))
 
     @router.get("/uses")
     async def get_asset_uses(name: Name, days: Days = 0) -> Response:
-        await require_here(name)
+        await require_in_coalition(name)
         period = Period(core.clock.now() - days * DAY_S if days else 0)
-        used = await run_generator_incrementally(service, asset_uses.collect_asset_uses(core, name, period))
-        later = await run_generator_incrementally(
+        direct_uses = await run_generator_incrementally(
+            service, asset_uses.collect_asset_uses(core, name, period)
+        )
+        derived = await run_generator_incrementally(
             service, asset_uses.collect_derived_assets(core, name, period)
         )
-        unknown = list(dict.fromkeys([*used["unknown"], *later["unknown"]]))
+        unknown = list(dict.fromkeys([*direct_uses["unknown"], *derived["unknown"]]))
         return build_json_response(
-            {**used, "made": later["made"], "unknown": unknown, "member": core.identity.member}
+            {**direct_uses, "made": derived["made"], "unknown": unknown, "member": core.identity.member}
         )
 
     @router.get("/intents/{intent}")
     async def get_intent(intent: str, request: Request, key: PublicKeyText = "") -> Response:
-        wanted = parse_record_id(intent)
-        await require_here(intent)
+        intent_id = parse_record_id(intent)
+        await require_in_coalition(intent)
         await service.fetch_missing_records(
-            lambda: () if core.store.find_existing_ids([wanted]) else (wanted,), FETCH_S
+            lambda: () if core.store.find_existing_ids([intent_id]) else (intent_id,), FETCH_S
         )
-        shown = await service.call(page_views.build_intent_view, core, wanted, key)
+        view = await service.call(page_views.build_intent_view, core, intent_id, key)
         return build_json_response(
-            shown | await fetch_statement_field(service, wanted) | {"role": _require_session(request).role}
+            view | await fetch_statement_field(service, intent_id) | {"role": _require_session(request).role}
         )
 
     @router.get("/agents")
@@ -360,11 +372,11 @@ def _build_view_routes(page: WebUiCoalition) -> OperationGroup:
 
 
 def _build_user_routes(
-    page: WebUiCoalition, by_id: Mapping[str, WebUiCoalition], sessions: SessionStore
+    coalition: WebUiCoalition, by_id: Mapping[str, WebUiCoalition], sessions: SessionStore
 ) -> OperationGroup:
     """Return the routes for one person: credentials and approvals of a key, records that it signs, and events."""
     router = OperationGroup(prefix="/api")
-    service, core = page.service, page.service.core
+    service, core = coalition.service, coalition.service.core
 
     @router.get("/key")
     async def get_key_details(key: PublicKeyText) -> Response:
@@ -394,7 +406,7 @@ def _build_user_routes(
     @router.get("/events")
     async def stream_events(request: Request) -> Response:
         session = _require_session(request)
-        page.watch.require_stream_capacity()
+        coalition.watch.require_stream_capacity()
         return EventStream(
             lambda: [other.watch for other in by_id.values()], partial(sessions.get_seconds_left, session)
         )
@@ -402,12 +414,12 @@ def _build_user_routes(
     return router
 
 
-def _decode_submitted_record(form: SubmitSignedRecordRequest) -> SignedRecord:
+def _decode_submitted_record(body: SubmitSignedRecordRequest) -> SignedRecord:
     try:
-        record = decode_record(base64.b64decode(form.record, validate=True))
+        record = decode_record(base64.b64decode(body.record, validate=True))
     except (ValueError, DecodeError) as exc:
         raise RequestRefusedError("record_unreadable", f"Invalid record: {exc}", 422) from exc
-    if record.header.kind not in TAKEN:
+    if record.header.kind not in ACCEPTED_RECORD_KINDS:
         raise RequestRefusedError(
             "kind_not_taken",
             f"Records of kind {record.header.kind} cannot be submitted through the web UI.",
@@ -419,20 +431,24 @@ def _decode_submitted_record(form: SubmitSignedRecordRequest) -> SignedRecord:
 def _build_static_routes(*, has_provider: bool) -> OperationGroup:
     """Return the routes of the page's own files. The files are read once, hold no secret and need no session."""
     router = OperationGroup()
-    files = {path.name: path.read_bytes() for path in sorted(_FOLDER.iterdir()) if path.suffix in _TYPES}
+    files = {
+        path.name: path.read_bytes()
+        for path in sorted(_STATIC_FOLDER.iterdir())
+        if path.suffix in _MEDIA_TYPES
+    }
     if has_provider:
         files["index.html"] = files["index.html"].replace(b"<body>", b"<body data-provider>")
 
     @router.get("/")
-    @router.get(RETURN_PATH)
+    @router.get(REDIRECT_PATH)
     async def serve_index() -> Response:
-        return Response(files["index.html"], media_type=_TYPES[".html"])
+        return Response(files["index.html"], media_type=_MEDIA_TYPES[".html"])
 
     @router.get("/files/{name}")
     async def serve_static_file(name: str) -> Response:
         data = files.get(name)
         if data is None:
             raise RequestRefusedError("not_found", "File not found.", 404)
-        return Response(data, media_type=_TYPES[Path(name).suffix])
+        return Response(data, media_type=_MEDIA_TYPES[Path(name).suffix])
 
     return router

@@ -20,11 +20,11 @@ from comity.protocol.serialization.envelope import SignedRecord
 
 Json: TypeAlias = Any
 
-DAYS: Final = 90
+CHART_DAYS: Final = 90
 """Days in the chart."""
-READ_MAX: Final = 5_000
+PERMITS_PER_REQUEST: Final = 5_000
 """The number of permits after which a request begins no other day. The next request goes on with the older days."""
-READ_AT_ONCE: Final = 200
+READ_BATCH_SIZE: Final = 200
 """The number of permits to read before other work gets its turn."""
 
 
@@ -33,7 +33,7 @@ class _DayCounts:
     """The permits of a day, how many of them allow only a part, and the id of the newest."""
 
     permits: int = 0
-    parts: int = 0
+    restricted: int = 0
     newest: bytes = b""
 
 
@@ -48,39 +48,39 @@ class DailyDecisionCounter:
         permits = {
             day: count for (day, kind), count in _count_decisions_by_day(core).items() if kind == "permit"
         }
-        left = READ_MAX
+        remaining = PERMITS_PER_REQUEST
         for day in sorted(permits, reverse=True):
-            before = self._days.get(day, _DayCounts())
-            if permits[day] == before.permits:
+            previous = self._days.get(day, _DayCounts())
+            if permits[day] == previous.permits:
                 continue
-            if left <= 0:
+            if remaining <= 0:
                 return
-            read = parts = 0
+            read_count = restricted = 0
             newest = b""
             for permit in _iter_permits_on_day(core, day):
                 # Other permits may have arrived since, also older ones. Then the whole day is read again.
-                if permit.id == before.newest and read + before.permits == permits[day]:
-                    parts += before.parts
+                if permit.id == previous.newest and read_count + previous.permits == permits[day]:
+                    restricted += previous.restricted
                     break
                 newest = newest or permit.id
-                read += 1
-                parts += _is_restricted(core, permit)
-                if read % READ_AT_ONCE == 0:
+                read_count += 1
+                restricted += _is_restricted(core, permit)
+                if read_count % READ_BATCH_SIZE == 0:
                     yield
-            self._days[day] = _DayCounts(permits[day], parts, newest)
-            left -= read
+            self._days[day] = _DayCounts(permits[day], restricted, newest)
+            remaining -= read_count
 
     def build_chart_data(self, core: CoalitionCore) -> Json:
         """Return a row for each day, and the first day whose permits were read; 0 if all were."""
-        counted, last = _count_decisions_by_day(core), core.clock.now() // DAY_S
-        days = range(last - DAYS + 1, last + 1)
-        unread = [day for day in days if counted.get((day, "permit"), 0) and day not in self._days]
+        counts, last = _count_decisions_by_day(core), core.clock.now() // DAY_S
+        days = range(last - CHART_DAYS + 1, last + 1)
+        unread = [day for day in days if counts.get((day, "permit"), 0) and day not in self._days]
         rows = [
             {
                 "at": day * DAY_S,
-                "permits": counted.get((day, "permit"), 0),
-                "parts": self._days.get(day, _DayCounts()).parts,
-                "refusals": counted.get((day, "refusal"), 0),
+                "permits": counts.get((day, "permit"), 0),
+                "parts": self._days.get(day, _DayCounts()).restricted,
+                "refusals": counts.get((day, "refusal"), 0),
             }
             for day in days
         ]
@@ -89,25 +89,25 @@ class DailyDecisionCounter:
 
 def _count_decisions_by_day(core: CoalitionCore) -> Mapping[tuple[int, str], int]:
     today = core.clock.now() // DAY_S
-    return core.store.count_decisions_by_day((today - DAYS + 1) * DAY_S, (today + 1) * DAY_S)
+    return core.store.count_decisions_by_day((today - CHART_DAYS + 1) * DAY_S, (today + 1) * DAY_S)
 
 
 def _iter_permits_on_day(core: CoalitionCore, day: int) -> Iterator[SignedRecord]:
     """The permits of a day, the newest first."""
-    before = ((day + 1) * DAY_S, b"")
-    while permits := core.store.find_by_kind("permit", before=before, limit=READ_AT_ONCE):
+    cursor = ((day + 1) * DAY_S, b"")
+    while permits := core.store.find_by_kind("permit", before=cursor, limit=READ_BATCH_SIZE):
         for permit in permits:
             if permit.header.at < day * DAY_S:
                 return
             yield permit
-        before = (permits[-1].header.at, permits[-1].id)
+        cursor = (permits[-1].header.at, permits[-1].id)
 
 
 def _is_restricted(core: CoalitionCore, permit: SignedRecord) -> bool:
     try:
         body = decode_body(permit, Permit)
-        asked = [decode_body(record, Intent) for record in core.store.get([body.intent])]
+        intents = [decode_body(record, Intent) for record in core.store.get([body.intent])]
     except DecodeError:
         # A body was erased.
         return False
-    return get_decision_outcome(body, *asked) == "restrict"
+    return get_decision_outcome(body, *intents) == "restrict"

@@ -12,7 +12,7 @@ from starlette.responses import Response
 from comity.node.api.access import Receive, Scope, Send
 from comity.node.notify.change_polling import ChangeWatcher
 
-BEAT_S: Final = 15.0
+HEARTBEAT_S: Final = 15.0
 """Seconds after which a comment is sent if nothing is new. So a stream whose page is gone ends."""
 
 
@@ -31,39 +31,39 @@ class EventStream(Response):
         del self.headers["content-length"]
         # nginx passes on each event at once.
         self.headers["x-accel-buffering"] = "no"
-        self._watches = watches
-        self._left = left
+        self._get_watchers = watches
+        self._get_seconds_left = left
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         del scope
         await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
         with ExitStack() as stack:
-            watches = self._watches()
-            for watch in watches:
-                stack.enter_context(watch.subscribe())
+            watchers = self._get_watchers()
+            for watcher in watchers:
+                stack.enter_context(watcher.subscribe())
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_cancel_on_disconnect, receive, nursery.cancel_scope)
-                await self._send_events(send, watches)
+                await self._send_events(send, watchers)
                 nursery.cancel_scope.cancel()
 
-    async def _send_events(self, send: Send, watches: Sequence[ChangeWatcher]) -> None:
+    async def _send_events(self, send: Send, watchers: Sequence[ChangeWatcher]) -> None:
         async def send_event(text: bytes, *, more: bool = True) -> None:
             await send({"type": "http.response.body", "body": text + b"\n\n", "more_body": more})
 
         # News may come while an event is on its way to a slow browser.
-        changed = [watch.changed for watch in watches]
+        changed = [watcher.changed for watcher in watchers]
         await send_event(b"event: begun\ndata: 1")
-        while (rest := self._left()) > 0:
-            if len(self._watches()) != len(watches):
+        while (seconds_left := self._get_seconds_left()) > 0:
+            if len(self._get_watchers()) != len(watchers):
                 await send_event(b"event: changed\ndata: 1", more=False)
                 return
-            with trio.move_on_after(min(BEAT_S, rest)) as waiting:
+            with trio.move_on_after(min(HEARTBEAT_S, seconds_left)) as waiting:
                 async with trio.open_nursery() as nursery:
                     for event in changed:
                         nursery.start_soon(_cancel_when_set, event, waiting)
-            new = any(event.is_set() for event in changed)
-            changed = [watch.changed for watch in watches]
-            await send_event(b"event: changed\ndata: 1" if new else b": still here")
+            has_changed = any(event.is_set() for event in changed)
+            changed = [watcher.changed for watcher in watchers]
+            await send_event(b"event: changed\ndata: 1" if has_changed else b": still here")
         await send_event(b"event: ended\ndata: 1", more=False)
 
 

@@ -20,7 +20,7 @@ import trio
 
 from comity.node.client.problems import RequestRefusedError
 from comity.node.node_dir.oidc_client import (
-    RETURN_PATH,
+    REDIRECT_PATH,
     LoginNotAllowedError,
     OidcProvider,
     OidcUser,
@@ -50,29 +50,29 @@ class OidcLoginFlow:
         self._sessions = sessions
         self._nursery = nursery
         self._secret = secrets.token_bytes(SECRET_BYTES)
-        self._for_logins = trio.CapacityLimiter(THREADS_MAX)
-        self._for_rechecks = trio.CapacityLimiter(THREADS_MAX)
-        self._rechecked: dict[Session, trio.CancelScope] = {}
+        self._login_limiter = trio.CapacityLimiter(THREADS_MAX)
+        self._recheck_limiter = trio.CapacityLimiter(THREADS_MAX)
+        self._recheck_scopes: dict[Session, trio.CancelScope] = {}
 
     async def begin(self, origin: str, *, silent: bool) -> dict[str, str]:
         """Return a ticket, and the URL at the provider. With `silent`, the provider shows the person nothing."""
         ticket = f"{int(trio.current_time()) + TICKET_S}.{secrets.token_urlsafe(SECRET_BYTES)}"
         state, nonce, verifier = self._derive_state_nonce_verifier(origin, ticket)
-        asked = {"redirect_uri": origin + RETURN_PATH, "state": state, "nonce": nonce}
-        asked["code_challenge"] = _encode_base64url(hashlib.sha256(verifier.encode()).digest())
-        asked |= {"code_challenge_method": "S256"} | ({"prompt": "none"} if silent else {})
+        params = {"redirect_uri": origin + REDIRECT_PATH, "state": state, "nonce": nonce}
+        params["code_challenge"] = _encode_base64url(hashlib.sha256(verifier.encode()).digest())
+        params |= {"code_challenge_method": "S256"} | ({"prompt": "none"} if silent else {})
         return {
             "ticket": ticket,
-            "url": await self._call_provider(partial(self._provider.build_login_url, asked)),
+            "url": await self._call_provider(partial(self._provider.build_login_url, params)),
         }
 
     async def finish(self, origin: str, ticket: str, state: str, code: str) -> Session:
         """Open a session for a browser that is back from the provider. Raises: Refused: `login_wrong`, `busy`."""
-        wanted, nonce, verifier = self._derive_state_nonce_verifier(origin, ticket)
-        config, asked_at = self._provider.config, trio.current_time()
+        expected_state, nonce, verifier = self._derive_state_nonce_verifier(origin, ticket)
+        config, requested_at = self._provider.config, trio.current_time()
         if (
-            not hmac.compare_digest(state.encode(), wanted.encode())
-            or int(ticket.split(".", maxsplit=1)[0]) < asked_at
+            not hmac.compare_digest(state.encode(), expected_state.encode())
+            or int(ticket.split(".", maxsplit=1)[0]) < requested_at
         ):
             raise RequestRefusedError(
                 "login_wrong",
@@ -81,18 +81,24 @@ class OidcLoginFlow:
                 "Sign in again.",
             )
         person = await self._call_provider(
-            partial(self._provider.log_in, code, verifier, origin + RETURN_PATH, nonce)
+            partial(self._provider.log_in, code, verifier, origin + REDIRECT_PATH, nonce)
         )
-        session = self._sessions.open_provider_session(person.subject, asked_at + config.login_recheck_s)
-        how = "refresh token" if person.refresh_token else "browser"
+        session = self._sessions.open_provider_session(person.subject, requested_at + config.login_recheck_s)
+        recheck_method = "refresh token" if person.refresh_token else "browser"
         log.info(
-            "page_login", issuer=config.login_issuer, subject=person.subject, name=person.name, recheck=how
+            "page_login",
+            issuer=config.login_issuer,
+            subject=person.subject,
+            name=person.name,
+            recheck=recheck_method,
         )
-        for ended in [other for other in self._rechecked if not self._sessions.get_seconds_left(other)]:
-            self._rechecked.pop(ended).cancel()
+        for ended_session in [
+            other for other in self._recheck_scopes if not self._sessions.get_seconds_left(other)
+        ]:
+            self._recheck_scopes.pop(ended_session).cancel()
         if person.refresh_token:
-            self._rechecked[session] = trio.CancelScope()
-            self._nursery.start_soon(self._recheck_session, session, person, self._rechecked[session])
+            self._recheck_scopes[session] = trio.CancelScope()
+            self._nursery.start_soon(self._recheck_session, session, person, self._recheck_scopes[session])
         return session
 
     def _derive_state_nonce_verifier(self, origin: str, ticket: str) -> list[str]:
@@ -101,19 +107,19 @@ class OidcLoginFlow:
 
     async def _call_provider(self, work: Callable[[], T]) -> T:
         """Ask the provider for somebody without a session. Details of a failure go only to the log."""
-        if not self._for_logins.available_tokens:
+        if not self._login_limiter.available_tokens:
             raise RequestRefusedError("busy", "Too many sign-ins are in progress.", 503, "Try again.")
         try:
-            return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=self._for_logins)
+            return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=self._login_limiter)
         except ComityError as exc:
             log.warning("page_login_failed", detail=str(exc))
-            why = (
+            message = (
                 str(exc)
                 if isinstance(exc, LoginNotAllowedError)
                 else "The identity provider did not confirm the sign-in."
             )
             raise RequestRefusedError(
-                "login_wrong", why, 403, "The node's operator can find the reason in the node's log."
+                "login_wrong", message, 403, "The node's operator can find the reason in the node's log."
             ) from exc
 
     async def _recheck_session(self, session: Session, person: OidcUser, scope: trio.CancelScope) -> None:
@@ -122,13 +128,13 @@ class OidcLoginFlow:
         with scope:
             await trio.sleep(self._sessions.get_seconds_left(session) / 2)
             while self._sessions.get_seconds_left(session):
-                asked_at = trio.current_time()
+                requested_at = trio.current_time()
                 try:
                     await trio.to_thread.run_sync(
                         self._provider.recheck_access,
                         person,
                         abandon_on_cancel=True,
-                        limiter=self._for_rechecks,
+                        limiter=self._recheck_limiter,
                     )
                 except ComityError as exc:
                     log.warning("page_recheck_failed", subject=person.subject, detail=str(exc))
@@ -137,8 +143,8 @@ class OidcLoginFlow:
                         self._sessions.close_session(session)
                     await trio.sleep(half_s / RETRIES)
                 else:
-                    self._sessions.set_expiry(session, asked_at + 2 * half_s)
-                    await trio.sleep_until(asked_at + half_s)
+                    self._sessions.set_expiry(session, requested_at + 2 * half_s)
+                    await trio.sleep_until(requested_at + half_s)
 
 
 def _encode_base64url(digest: bytes) -> str:

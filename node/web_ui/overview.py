@@ -43,11 +43,11 @@ from comity.protocol.pooling.records import is_pooled_query_pattern
 from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import is_decision
 
-DAYS: Final = 30
+LOOKBACK_DAYS: Final = 30
 """The days that the page looks back. The uses of each asset, and a report, go further."""
 REFUSALS_MAX: Final = 5
 """The refusals that are named. *Decided* lists more."""
-ASSETS_AT_ONCE: Final = 20
+ASSET_BATCH_SIZE: Final = 20
 """The number of assets to read before other work gets its turn: about a hundredth of a second."""
 ASSETS_PER_SECOND: Final = 100
 """An answer is given again for one second for each so many assets. So open pages take little of a large node's time."""
@@ -59,53 +59,63 @@ class OverviewBuilder:
     def __init__(self) -> None:
         self._outflows = defaultdict[bytes, EgressTracker](EgressTracker)
         self._lock = trio.Lock()
-        self._last: dict[str, Any] = {}
-        self._good_until = -float("inf")
+        self._cached: dict[str, Any] = {}
+        self._cached_until = -float("inf")
 
     async def get_overview(
         self, coalitions: Sequence[tuple[CoalitionService, Mapping[str, PeerConnection]]]
     ) -> dict[str, Any]:
         """The answer. Each coalition comes with what its transport has seen of other nodes."""
-        asked, first = trio.current_time(), coalitions[0][0]
+        requested_at, first = trio.current_time(), coalitions[0][0]
         async with self._lock:
-            if asked >= self._good_until:
-                began = trio.current_time()
-                self._last = await run_generator_incrementally(first, self.compute_overview(first.core))
-                self._good_until = began + self._last["assets_count"] // ASSETS_PER_SECOND
+            if requested_at >= self._cached_until:
+                started_at = trio.current_time()
+                self._cached = await run_generator_incrementally(first, self.compute_overview(first.core))
+                self._cached_until = started_at + self._cached["assets_count"] // ASSETS_PER_SECOND
         states = [
             await service.call(
-                _summarize_coalition_health, service.core, service.get_connected_members(), seen
+                _summarize_coalition_health, service.core, service.get_connected_members(), peer_connections
             )
-            for service, seen in coalitions
+            for service, peer_connections in coalitions
         ]
-        return self._last | {"coalitions": [state for state in states if state]}
+        return self._cached | {"coalitions": [state for state in states if state]}
 
     def compute_overview(self, first: CoalitionCore) -> Iterator[dict[str, Any] | None]:
         """Yield None between two portions of the records, and then the answer without `coalitions`."""
         now = first.clock.now()
-        since, assets, left = now - DAYS * DAY_S, dict[str, Any](), dict[EgressPath, int]()
+        since, assets, last_exported_at = (
+            now - LOOKBACK_DAYS * DAY_S,
+            dict[str, Any](),
+            dict[EgressPath, int](),
+        )
         refused, refusals, exports = list[Any](), 0, list[dict[str, Any]]()
         for core in first.coalitions:
             yield from _add_assets(core, assets)
             yield from _add_exports(core, exports)
-            for way, at in (yield from self._outflows[core.coalition].find_egress_since(core, since)).items():
-                left[way] = max(at, left.get(way, 0))
+            for egress, at in (
+                yield from self._outflows[core.coalition].find_egress_since(core, since)
+            ).items():
+                last_exported_at[egress] = max(at, last_exported_at.get(egress, 0))
             refusals += len(core.store.list_row_numbers("refusal", since, 0))
             yield None
             refused += _iter_recent_refusals(core, since)
         rows = sorted(assets.values(), key=lambda row: (not row["classed"], not row["guessed"], row["asset"]))
-        exits = sorted(left, key=lambda way: (-left[way], way))
-        listed = set(select_round_robin(exits, lambda way: way.to, LISTED_MAX))
+        egress_paths = sorted(last_exported_at, key=lambda egress: (-last_exported_at[egress], egress))
+        listed = set(select_round_robin(egress_paths, lambda egress: egress.to, LISTED_MAX))
         yield {
             "member": first.identity.member,
-            "days": DAYS,
+            "days": LOOKBACK_DAYS,
             "assets": rows[:LISTED_MAX],
             "assets_count": len(rows),
             "exports": sorted(exports, key=lambda row: not row["review"])[:LISTED_MAX],
             "exports_count": len(exports),
             "classes": Counter(name for row in rows for name in row["classes"]).most_common(),
-            "left": [way._asdict() | {"at": left[way]} for way in exits if way in listed],
-            "left_count": len(exits),
+            "left": [
+                egress._asdict() | {"at": last_exported_at[egress]}
+                for egress in egress_paths
+                if egress in listed
+            ],
+            "left_count": len(egress_paths),
             "refused": sorted(refused, key=lambda row: -row["t"])[:REFUSALS_MAX],
             "refused_count": refusals,
             "audit_mode": first.read_audit_mode().patterns,
@@ -114,17 +124,23 @@ class OverviewBuilder:
 
 def _add_assets(core: CoalitionCore, rows: dict[str, Any]) -> Generator[None, None, None]:
     """Add the classes of the newest version of each own asset. If it has partitions, the last one counts."""
-    governance, own = core.holdings.get_governance(), core.holdings.epoch.members.get(core.identity.member)
+    governance, own_member = (
+        core.record_set.get_governance(),
+        core.record_set.epoch.members.get(core.identity.member),
+    )
     domains = [
-        build_head_name(domain, get_default_environment(core)) for domain in (own.namespaces if own else ())
+        build_head_name(domain, get_default_environment(core))
+        for domain in (own_member.namespaces if own_member else ())
     ]
     assets = (
         heads for domain in domains for heads in iter_heads_by_asset(core.store, domain, core.coalition)
     )
     for number, heads in enumerate(assets):
-        listed = (head for head in reversed(heads) if not is_pooled_query_pattern(head.asset))
-        stands = next(filter(None, (resolve_effective_head(core.holdings, head) for head in listed)), None)
-        for record in core.store.get([stands.actuation] if stands else ()):
+        candidates = (head for head in reversed(heads) if not is_pooled_query_pattern(head.asset))
+        current_head = next(
+            filter(None, (resolve_effective_head(core.record_set, head) for head in candidates)), None
+        )
+        for record in core.store.get([current_head.actuation] if current_head else ()):
             version, state = (
                 build_record_row(record, 0).read_body(MaterializationRecord),
                 record.header.governance,
@@ -150,13 +166,13 @@ def _add_assets(core: CoalitionCore, rows: dict[str, Any]) -> Generator[None, No
                 if name not in row["classed"]
             ]
             row["columns"] = len(names)
-        if number % ASSETS_AT_ONCE == 0 or len(heads) > LISTED_MAX:
+        if number % ASSET_BATCH_SIZE == 0 or len(heads) > LISTED_MAX:
             yield
 
 
 def _add_exports(core: CoalitionCore, rows: list[dict[str, Any]]) -> Generator[None, None, None]:
     """Add each export with its columns by their state, as the review shows them."""
-    if (governance := core.holdings.get_governance()) is None:
+    if (governance := core.record_set.get_governance()) is None:
         return
     for export in iter_active_exports(core, governance):
         by_state: dict[str, list[str]] = {}
@@ -178,10 +194,10 @@ def _add_exports(core: CoalitionCore, rows: list[dict[str, Any]]) -> Generator[N
 
 def _iter_recent_refusals(core: CoalitionCore, since: int) -> Iterable[Any]:
     for stored in list_recent_records(core, ("refusal",), REFUSALS_MAX):
-        if stored.header.at >= since and is_decision(held := core.holdings.get(stored.id)):
-            row = build_decision_summary(core, held)
+        if stored.header.at >= since and is_decision(record := core.record_set.get(stored.id)):
+            row = build_decision_summary(core, record)
             causes = (
-                intents_and_decisions.build_intent_details(core, held.body.intent)["causes"]
+                intents_and_decisions.build_intent_details(core, record.body.intent)["causes"]
                 if row["slots"]
                 else []
             )
@@ -189,15 +205,15 @@ def _iter_recent_refusals(core: CoalitionCore, since: int) -> Iterable[Any]:
 
 
 def _summarize_coalition_health(
-    core: CoalitionCore, connected: frozenset[str], seen: Mapping[str, PeerConnection]
+    core: CoalitionCore, connected: frozenset[str], peer_connections: Mapping[str, PeerConnection]
 ) -> Any:
     """The problems that the node sees in a coalition, and the changes and wrong versions that wait in it."""
     if core not in core.coalitions.list_active_cores():
         return None
-    where = f"{core.name}: " if core.coalitions.has_multiple else ""
+    prefix = f"{core.name}: " if core.coalitions.has_multiple else ""
     problems = [
-        problem if problem["check"] == "coalition" else problem | {"sentence": where + problem["sentence"]}
-        for problem in list_health_problems(core, connected, seen)
+        problem if problem["check"] == "coalition" else problem | {"sentence": prefix + problem["sentence"]}
+        for problem in list_health_problems(core, connected, peer_connections)
     ]
     return {
         "name": core.name,

@@ -26,36 +26,36 @@ from comity.protocol.bodies.execution import MaterializationRecord
 
 
 def build_pooled_query_routes(
-    service: CoalitionService, site: Site, require_here: Callable[[str], Awaitable[None]]
+    service: CoalitionService, site: Site, require_in_coalition: Callable[[str], Awaitable[None]]
 ) -> OperationGroup:
     router, core = OperationGroup(prefix="/api"), service.core
 
-    async def load_query_entries(request: Request, limit: int, beginning: str = "") -> list[PooledQueryEntry]:
-        listed = await run_generator_incrementally(
-            service, listings.load_query_entries(core, site.home, site.failures, limit, beginning)
+    async def load_query_entries(request: Request, limit: int, id_prefix: str = "") -> list[PooledQueryEntry]:
+        query_entries = await run_generator_incrementally(
+            service, listings.load_query_entries(core, site.home, site.failures, limit, id_prefix)
         )
         # Withheld groups are values of the table, and a reason can quote some.
         return [
             replace(entry, withheld=[], reason=entry.reason if _is_operator(request) else "")
-            for entry in listed
+            for entry in query_entries
         ]
 
     @router.get("/questions")
     async def list_queries(
         request: Request, limit: Annotated[int, msgspec.Meta(ge=1, le=100_000)]
     ) -> Response:
-        listed = await load_query_entries(request, limit + 1)
-        return build_json_response({"questions": listed[:limit], "older": len(listed) > limit})
+        query_entries = await load_query_entries(request, limit + 1)
+        return build_json_response({"questions": query_entries[:limit], "older": len(query_entries) > limit})
 
     @router.get("/questions/{name}")
     async def get_query(name: str, request: Request) -> Response:
-        await require_here(wanted := parse_record_id(name).hex())
-        if not (listed := await load_query_entries(request, 1, wanted)):
+        await require_in_coalition(query_id := parse_record_id(name).hex())
+        if not (query_entries := await load_query_entries(request, 1, query_id)):
             raise RequestRefusedError("not_found", "This query was not found on your node.", 404)
-        names = filter(None, [listed[0].pooled, *listed[0].left[:1]])
+        names = filter(None, [query_entries[0].pooled, *query_entries[0].left[:1]])
         versions = [await service.call(_describe_result_version, core, version) for version in names]
         return build_json_response(
-            {"entry": listed[0], "versions": versions, "is_operator": _is_operator(request)}
+            {"entry": query_entries[0], "versions": versions, "is_operator": _is_operator(request)}
         )
 
     @router.get("/figures/{version}")
@@ -75,17 +75,20 @@ def _is_operator(request: Request) -> bool:
 
 def _describe_result_version(core: CoalitionCore, version: str) -> dict[str, Any]:
     """The time of some figures, the sites that were pooled, and why the figures are not shown any more."""
-    held = get_version_record(core, bytes.fromhex(version))
+    record = get_version_record(core, bytes.fromhex(version))
     return {
         "version": version,
-        "at": held.header.at,
+        "at": record.header.at,
         "sites": sorted(
-            {answer.member for answer in core.holdings.get_all(held.body.inputs, MaterializationRecord)}
+            {
+                site_response.member
+                for site_response in core.record_set.get_all(record.body.inputs, MaterializationRecord)
+            }
         ),
         "ended": next(
             map(
                 describe_unmet_condition,
-                iter_unmet_conditions(clearance.AccessRequest("check", core, [(core, held)])),
+                iter_unmet_conditions(clearance.AccessRequest("check", core, [(core, record)])),
             ),
             "",
         ),

@@ -18,13 +18,13 @@ from starlette.responses import Response
 from comity.node.api.operations import OperationGroup
 from comity.node.client.problems import RequestRefusedError
 
-REPORT_S: Final = 300.0
+REPORT_TIMEOUT_S: Final = 300.0
 """Seconds that the command may take. Nobody else gets a report meanwhile."""
 ZIP_BYTES_MAX: Final = 64 * 2**20
 """The node and the browser hold the whole zip file in memory."""
-DRAFT: Final = "report-draft"
+DRAFT_FOLDER: Final = "report-draft"
 """The folder in the home that holds a report until it is sent. A container may have no other folder to write in."""
-_COMMAND: Final = "Choose a shorter period, or ask the node's operator to run `comity audit`."
+_SHORTER_PERIOD_HINT: Final = "Choose a shorter period, or ask the node's operator to run `comity audit`."
 
 log = structlog.get_logger("comity.node.page")
 
@@ -42,7 +42,7 @@ class ReportGenerator:
     """Writes the reports of all coalitions of a node, one at a time."""
 
     home: Path
-    _turn: trio.Lock = field(default_factory=trio.Lock)
+    _lock: trio.Lock = field(default_factory=trio.Lock)
 
     def build_routes(self, coalition: str) -> OperationGroup:
         router = OperationGroup(prefix="/api")
@@ -51,47 +51,50 @@ class ReportGenerator:
         async def create_report(form: ReportPeriodRequest) -> Response:
             if form.since > form.until:
                 raise RequestRefusedError("form_invalid", "The start date is after the end date.", 422)
-            if self._turn.locked():
+            if self._lock.locked():
                 raise RequestRefusedError(
                     "busy", "The node is already generating another report.", 503, "Try again in a minute."
                 )
-            async with self._turn:
+            async with self._lock:
                 try:
                     return await self._generate_report(coalition, form)
                 finally:
                     with trio.CancelScope(shield=True):
-                        await trio.to_thread.run_sync(_remove_directory, self.home / DRAFT)
+                        await trio.to_thread.run_sync(_remove_directory, self.home / DRAFT_FOLDER)
 
         return router
 
-    async def _generate_report(self, coalition: str, form: ReportPeriodRequest) -> Response:
-        folder = self.home / DRAFT / "report"
+    async def _generate_report(self, coalition: str, period: ReportPeriodRequest) -> Response:
+        folder = self.home / DRAFT_FOLDER / "report"
         # A node that was killed may have left its draft.
         await trio.to_thread.run_sync(_remove_directory, folder.parent)
         await trio.Path(folder.parent).mkdir(mode=0o700)
         options = {
             "home": self.home,
             "coalition": coalition,
-            "since": form.since,
-            "until": form.until,
+            "since": period.since,
+            "until": period.until,
             "out": folder,
         }
         command = [sys.executable, "-P", "-m", "comity.node.cli", "audit"]
         command += [f"--{name}={value}" for name, value in options.items()]
-        with trio.move_on_after(REPORT_S):
-            ended = await trio.run_process(
+        with trio.move_on_after(REPORT_TIMEOUT_S):
+            process = await trio.run_process(
                 command, stdout=subprocess.DEVNULL, capture_stderr=True, check=False
             )
             # The status is 1 also for a whole report that says that records are missing.
             if not await trio.Path(folder).exists():
-                log.warning("page_report_failed", error=ended.stderr.decode(errors="replace")[-1_000:])
+                log.warning("page_report_failed", error=process.stderr.decode(errors="replace")[-1_000:])
                 raise RequestRefusedError(
                     "node_fault", "The report could not be generated. Check the node's log for details.", 500
                 )
-            log.info("page_report", since=str(form.since), until=str(form.until))
+            log.info("page_report", since=str(period.since), until=str(period.until))
             return Response(await trio.to_thread.run_sync(_zip_report, folder), media_type="application/zip")
         raise RequestRefusedError(
-            "node_timeout", f"Generating the report timed out after {REPORT_S:g} s.", 503, _COMMAND
+            "node_timeout",
+            f"Generating the report timed out after {REPORT_TIMEOUT_S:g} s.",
+            503,
+            _SHORTER_PERIOD_HINT,
         )
 
 
@@ -100,12 +103,12 @@ def _remove_directory(folder: Path) -> None:
 
 
 def _zip_report(folder: Path) -> bytes:
-    zipped = folder.with_suffix(".zip")
-    with ZipFile(zipped, "x", ZIP_DEFLATED, strict_timestamps=False) as archive:
+    zip_path = folder.with_suffix(".zip")
+    with ZipFile(zip_path, "x", ZIP_DEFLATED, strict_timestamps=False) as archive:
         for path in sorted(folder.rglob("*")):
             archive.write(path, path.relative_to(folder.parent))
-    if zipped.stat().st_size > ZIP_BYTES_MAX:
+    if zip_path.stat().st_size > ZIP_BYTES_MAX:
         raise RequestRefusedError(
-            "form_invalid", f"The report is larger than {ZIP_BYTES_MAX:,} bytes.", 422, _COMMAND
+            "form_invalid", f"The report is larger than {ZIP_BYTES_MAX:,} bytes.", 422, _SHORTER_PERIOD_HINT
         )
-    return zipped.read_bytes()
+    return zip_path.read_bytes()

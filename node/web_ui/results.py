@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from starlette.requests import Request
 from starlette.responses import Response
 
-from comity.node.agents.result_rows import SETUP, preview_result
+from comity.node.agents.result_rows import SETUP_HINT, preview_result
 from comity.node.agents.runners import RunnerManager
 from comity.node.api.context import build_json_response, parse_record_id
 from comity.node.api.operations import OperationGroup
@@ -18,17 +18,17 @@ from comity.node.views.result_facts import get_result_for_web_ui
 
 
 def build_result_routes(
-    service: CoalitionService, runners: RunnerManager, require_here: Callable[[str], Awaitable[None]]
+    service: CoalitionService, runners: RunnerManager, require_in_coalition: Callable[[str], Awaitable[None]]
 ) -> OperationGroup:
     router = OperationGroup(prefix="/api")
 
     @router.get("/results/{version}")
     async def get_result(version: str, request: Request, key: str = "") -> Response:
-        await require_here(parse_record_id(version).hex())
-        facts = await service.call(get_result_for_web_ui, service.core, version, key)
+        await require_in_coalition(parse_record_id(version).hex())
+        details = await service.call(get_result_for_web_ui, service.core, version, key)
         role = request.scope["state"]["session"].role
-        can_show = any((runners.has_data, facts["is_answer"], facts["is_shared"]))
-        return build_json_response(facts | {"role": role, "setup": "" if can_show else SETUP})
+        can_show = any((runners.has_data, details["is_answer"], details["is_shared"]))
+        return build_json_response(details | {"role": role, "setup": "" if can_show else SETUP_HINT})
 
     @router.post("/looks")
     async def handle_result_preview(form: ResultPreviewRequest, request: Request) -> Response:

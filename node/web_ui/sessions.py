@@ -16,19 +16,19 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from comity.node.api.context import CODE_S, WebUiRole
+from comity.node.api.context import SIGN_IN_LINK_LIFETIME_S, WebUiRole
 
 CODES_MAX: Final = 16
 """Unused codes of one role. A further code makes the oldest one void."""
-HOURS: Final = 8
+DEFAULT_SESSION_HOURS: Final = 8
 """A session lasts as long as a working day, unless the settings say otherwise."""
 HOUR_S: Final = 3_600.0
 SESSIONS_MAX: Final = 32
 """Sessions of one role at one time: the people on duty at one organization. A further session ends the oldest one of
 its role. So a program that may only look, such as one that shows figures, ends no operator's session."""
-LOGINS_MAX: Final = 256
+PROVIDER_SESSIONS_MAX: Final = 256
 """Sessions of people whom the provider has confirmed. A further one ends the oldest of them, never that of a link."""
-LOGINS_EACH_MAX: Final = 8
+SESSIONS_PER_USER_MAX: Final = 8
 """Such sessions of one person, who thus cannot end the sessions of others."""
 SECRET_BYTES: Final = 32
 
@@ -39,7 +39,7 @@ class Session:
 
     Attributes:
         role: the role of the token for which the code was given. A `reader` cannot submit records.
-        until: when the session ends, by the clock of `Sessions`.
+        until: when the session ends, by the clock of `SessionStore`.
         subject: the person at the provider; empty for the session of a link.
     """
 
@@ -62,22 +62,25 @@ class SessionStore:
         self,
         clock: Callable[[], float],
         draw: Callable[[], str] = lambda: secrets.token_urlsafe(SECRET_BYTES),
-        hours: int = HOURS,
+        hours: int = DEFAULT_SESSION_HOURS,
     ) -> None:
         self._clock = clock
-        self._draw = draw
-        self.lasts_s = hours * HOUR_S
+        self._generate_secret = draw
+        self.lifetime_s = hours * HOUR_S
         self._codes: dict[str, tuple[WebUiRole, float]] = {}
-        self._open: dict[str, Session] = {}
-        self._ends: dict[str, float] = {}
+        self._sessions: dict[str, Session] = {}
+        self._expires_at: dict[str, float] = {}
 
     def create_login_code(self, role: WebUiRole) -> str:
         """Make a login code for a caller who has shown the token of this role."""
         self._forget_expired()
-        while len(unused := [code for code, (of, _) in self._codes.items() if of == role]) >= CODES_MAX:
+        while (
+            len(unused := [code for code, (code_role, _) in self._codes.items() if code_role == role])
+            >= CODES_MAX
+        ):
             del self._codes[unused[0]]
-        code = self._draw()
-        self._codes[code] = (role, self._clock() + CODE_S)
+        code = self._generate_secret()
+        self._codes[code] = (role, self._clock() + SIGN_IN_LINK_LIFETIME_S)
         return code
 
     def redeem_login_code(self, code: str) -> Session | None:
@@ -95,8 +98,8 @@ class SessionStore:
     def open_provider_session(self, subject: str, until: float) -> Session:
         """Open a session for a person whom the provider has confirmed. It ends at `until`, unless `confirm` follows."""
         self._forget_expired()
-        self._evict_oldest_sessions(lambda session: session.subject == subject, LOGINS_EACH_MAX)
-        self._evict_oldest_sessions(lambda session: bool(session.subject), LOGINS_MAX)
+        self._evict_oldest_sessions(lambda session: session.subject == subject, SESSIONS_PER_USER_MAX)
+        self._evict_oldest_sessions(lambda session: bool(session.subject), PROVIDER_SESSIONS_MAX)
         session = self._create_session("operator", subject)
         self.set_expiry(session, until)
         return session
@@ -104,38 +107,50 @@ class SessionStore:
     def set_expiry(self, session: Session, until: float) -> None:
         """Set the end of a session that is still open, within its hours."""
         if self.get_seconds_left(session):
-            self._ends[session.cookie] = min(until, session.until)
+            self._expires_at[session.cookie] = min(until, session.until)
 
-    def _evict_oldest_sessions(self, among: Callable[[Session], bool], most: int) -> None:
-        while len(same := [session for session in self._open.values() if among(session)]) >= most:
-            self.close_session(same[0])
+    def _evict_oldest_sessions(self, predicate: Callable[[Session], bool], limit: int) -> None:
+        while (
+            len(matching := [session for session in self._sessions.values() if predicate(session)]) >= limit
+        ):
+            self.close_session(matching[0])
 
     def _create_session(self, role: WebUiRole, subject: str) -> Session:
-        session = Session(self._draw(), self._draw(), role, self._clock() + self.lasts_s, subject)
-        self._open[session.cookie], self._ends[session.cookie] = session, session.until
+        session = Session(
+            self._generate_secret(), self._generate_secret(), role, self._clock() + self.lifetime_s, subject
+        )
+        self._sessions[session.cookie], self._expires_at[session.cookie] = session, session.until
         return session
 
     def find(self, cookie: str, key: str) -> Session | None:
         """Return the session that has both secrets; None if there is none, or if it has ended."""
         self._forget_expired()
         matches = [
-            s for s in self._open.values() if _secrets_match(s.cookie, cookie) and _secrets_match(s.key, key)
+            s
+            for s in self._sessions.values()
+            if _secrets_match(s.cookie, cookie) and _secrets_match(s.key, key)
         ]
         return matches[0] if matches else None
 
     def get_seconds_left(self, session: Session) -> float:
         """Return the seconds until a session ends; 0 if it has ended."""
         self._forget_expired()
-        return max(0.0, self._ends[session.cookie] - self._clock()) if session.cookie in self._open else 0.0
+        return (
+            max(0.0, self._expires_at[session.cookie] - self._clock())
+            if session.cookie in self._sessions
+            else 0.0
+        )
 
     def close_session(self, session: Session) -> None:
-        self._open.pop(session.cookie, None)
+        self._sessions.pop(session.cookie, None)
 
     def _forget_expired(self) -> None:
         now = self._clock()
         self._codes = {code: entry for code, entry in self._codes.items() if now < entry[1]}
-        self._open = {cookie: session for cookie, session in self._open.items() if now < self._ends[cookie]}
-        self._ends = {cookie: self._ends[cookie] for cookie in self._open}
+        self._sessions = {
+            cookie: session for cookie, session in self._sessions.items() if now < self._expires_at[cookie]
+        }
+        self._expires_at = {cookie: self._expires_at[cookie] for cookie in self._sessions}
 
 
 def _secrets_match(left: str, right: str) -> bool:

@@ -25,7 +25,7 @@ from comity.node.derived_state.declined_approvals import get_required_approval_c
 from comity.node.derived_state.held_run_signers import find_signable_held_run
 from comity.node.derived_state.intent_status import find_latest_decision, summarize_intent_inputs
 from comity.node.messages.catalog import load_catalog
-from comity.node.messages.commands import NEED_COALITION
+from comity.node.messages.commands import COMMANDS_NEEDING_COALITION
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.views import intents_and_decisions, waiting_list
 from comity.node.views.invalidated_versions import describe_invalidated_version, list_own_invalidated_versions
@@ -43,14 +43,14 @@ DECIDED_MAX: Final = 50
 """Decisions in one listing of the page: as many as a person looks through."""
 INPUTS_MAX: Final = 8
 """Inputs that are looked up for one row of a listing. There are up to 200 rows, and each input has to be verified."""
-WRONG_MAX: Final = 20
+INVALID_VERSIONS_MAX: Final = 20
 """Own versions that were found wrong and are shown beside the waiting intents: the last ones. The metrics count
 more."""
 _FAMILIES: Final = frozenset({"cause", "need", "obligation", "decline", "node", "bridge"})
 """The families of codes that the page shows."""
 
 
-def build_waiting_view(core: CoalitionCore, public: str) -> Json:
+def build_waiting_view(core: CoalitionCore, public_key: str) -> Json:
     """Return the things that wait in all coalitions of the node, with the meaning of each code.
 
     If an intent waits for an approval, its row says whether it waits for the person with the key: their approval would
@@ -64,33 +64,33 @@ def build_waiting_view(core: CoalitionCore, public: str) -> Json:
     Raises:
         Refused: `form_invalid`.
     """
-    rows, count, listed = list[Json](), 0, set[str]()
+    rows, count, seen_keys = list[Json](), 0, set[str]()
     for coalition in dict.fromkeys((core, *core.coalitions.list_active_cores())):
         # Held runs, and the copies of a version, are known in several coalitions.
         new = [
             row
             for row in waiting_list.collect_all_waiting(coalition)
-            if row["intent"] or _get_deduplication_key(row) not in listed
+            if row["intent"] or _get_deduplication_key(row) not in seen_keys
         ]
-        listed |= {_get_deduplication_key(row) for row in new if not row["intent"]}
+        seen_keys |= {_get_deduplication_key(row) for row in new if not row["intent"]}
         count += len(new)
-        where = {
+        coalition_fields = {
             "coalition": coalition.name if core.coalitions.has_multiple else "",
             "elsewhere": coalition is not core,
         }
         rows += [
-            row | where
+            row | coalition_fields
             for row in _add_user_actions(
-                coalition, waiting_list.truncate_waiting_list(coalition, new), public
+                coalition, waiting_list.truncate_waiting_list(coalition, new), public_key
             )
         ]
     proposed = [proposal for proposal in list_proposals(core) if proposal["state"] in ("signing", "ballot")]
-    answer = {"rows": rows, "count": count, "proposals": proposed, "codes": describe_codes(rows)}
+    view = {"rows": rows, "count": count, "proposals": proposed, "codes": describe_codes(rows)}
     return (
-        answer
+        view
         | _list_invalid_versions(core)
         | _get_member_and_time(core)
-        | {"has_tables": bool(get_current_pool_tables(core.holdings))}
+        | {"has_tables": bool(get_current_pool_tables(core.record_set))}
     )
 
 
@@ -98,33 +98,33 @@ def _get_deduplication_key(row: Json) -> str:
     return str((row["run"], row["step"], row["assets"], row["needs"]))
 
 
-def _add_user_actions(core: CoalitionCore, rows: list[Any], public: str) -> list[Json]:
+def _add_user_actions(core: CoalitionCore, rows: list[Any], public_key: str) -> list[Json]:
     """Add to the rows of one coalition what the person with a key can do."""
-    credentials = find_credentials_for_key(core, public) if public else []
+    credentials = find_credentials_for_key(core, public_key) if public_key else []
     people = {credential.body.subject for credential in credentials}
-    governance, now = core.holdings.get_governance(), core.clock.now()
+    governance, now = core.record_set.get_governance(), core.clock.now()
     for row in rows:
-        version = core.holdings.get(bytes.fromhex(row.get("version", "")), MaterializationRecord)
+        version = core.record_set.get(bytes.fromhex(row.get("version", "")), MaterializationRecord)
         if version is not None and governance is not None:
-            held = set[str]()
+            user_classes = set[str]()
             for credential in credentials:
-                held.update(
-                    get_version_approver_classes(core.holdings, governance, credential.id, version, now)
+                user_classes.update(
+                    get_version_approver_classes(core.record_set, governance, credential.id, version, now)
                 )
-            row["may"] = any(need["parameters"]["class"] in held for need in row["needs"])
-        record = core.holdings.get(bytes.fromhex(row["intent"]), Intent)
+            row["may"] = any(need["parameters"]["class"] in user_classes for need in row["needs"])
+        record = core.record_set.get(bytes.fromhex(row["intent"]), Intent)
         if record is None:
             continue
         row.update(_get_requester_kind(core, record.body), reads=_list_input_data_classes(core, record.body))
-        wanted = get_required_approval_classes(row["needs"])
-        if public and wanted:
-            helps, row["why"] = check_approval_eligibility(core, record, credentials, wanted)
-            row["may"] = helps and not _has_declined(people, row)
+        required_classes = get_required_approval_classes(row["needs"])
+        if public_key and required_classes:
+            is_entitled, row["why"] = check_approval_eligibility(core, record, credentials, required_classes)
+            row["may"] = is_entitled and not _has_declined(people, row)
         if any(need["code"] == CODE_REVIEW for need in row["needs"]):
             row["reviews"] = any(
                 can_provide_needed_review(core, record, credential.id) for credential in credentials
             )
-        ticket: Json = find_signable_held_run(core, record, row["needs"], public)
+        ticket: Json = find_signable_held_run(core, record, row["needs"], public_key)
         row["signs"] = ticket is not None and any(not signer["why"] for signer in ticket["signers"])
     return rows
 
@@ -139,14 +139,14 @@ def _has_declined(people: Container[str], row: Json) -> bool:
 def _list_input_data_classes(core: CoalitionCore, intent: Intent) -> list[str]:
     """Return the data classes of an intent's first inputs, and of its crossings."""
     inputs = summarize_intent_inputs(core, intent, INPUTS_MAX).values()
-    of_inputs = (name for row in inputs for name in row.get("data_classes", ()))
+    input_classes = (name for row in inputs for name in row.get("data_classes", ()))
     crossings = (crossing for group in intent.classes for crossing in group.crossings)
-    return sorted({*of_inputs, *(name for crossing in crossings for name in crossing.state.data_classes)})
+    return sorted({*input_classes, *(name for crossing in crossings for name in crossing.state.data_classes)})
 
 
 def _get_requester_kind(core: CoalitionCore, intent: Intent) -> Json:
     """Return whether a person, an agent or an automation asks, by its credential; empty if that is not held."""
-    credential = core.holdings.get(intent.credential, Credential)
+    credential = core.record_set.get(intent.credential, Credential)
     if credential is None or credential.body.subject != intent.requester:
         return {"requester_kind": ""}
     return {"requester_kind": credential.body.subject_kind}
@@ -154,10 +154,10 @@ def _get_requester_kind(core: CoalitionCore, intent: Intent) -> Json:
 
 def _list_invalid_versions(core: CoalitionCore) -> dict[str, Any]:
     newest = [version.actuation for version in list_own_invalidated_versions(core) if version.newest]
-    records = (core.holdings.get(actuation) for actuation in newest[:WRONG_MAX])
+    records = (core.record_set.get(actuation) for actuation in newest[:INVALID_VERSIONS_MAX])
     explained = (describe_invalidated_version(core, record) for record in records if record is not None)
     rows = [row for row in explained if row is not None]
-    return {"wrong": rows, "wrong_more": max(0, len(newest) - WRONG_MAX)}
+    return {"wrong": rows, "wrong_more": max(0, len(newest) - INVALID_VERSIONS_MAX)}
 
 
 def build_decided_view(core: CoalitionCore) -> Json:
@@ -178,8 +178,10 @@ def build_explanation_view(core: CoalitionCore, name: str) -> Json:
     """
     explanation = build_why_response(core, name)
     for request in cast("list[Any]", explanation["intents"]):
-        asked = core.holdings.get(bytes.fromhex(request["intent"]["intent"]), Intent)
-        request["intent"] |= _get_requester_kind(core, asked.body) if asked is not None else {}
+        intent_record = core.record_set.get(bytes.fromhex(request["intent"]["intent"]), Intent)
+        request["intent"] |= (
+            _get_requester_kind(core, intent_record.body) if intent_record is not None else {}
+        )
     return explanation | {"codes": describe_codes(explanation)} | _get_member_and_time(core)
 
 
@@ -189,18 +191,18 @@ def find_missing_votes(core: CoalitionCore, name: str) -> tuple[bytes, ...]:
     The id names the decision, or an intent, whose newest decision is then used.
     """
     try:
-        named = core.holdings.get(bytes.fromhex(name))
+        record = core.record_set.get(bytes.fromhex(name))
     except ValueError:
         return ()
-    if has_body_type(named, Intent):
-        named = find_latest_decision(core, named)
-    if not is_decision(named):
+    if has_body_type(record, Intent):
+        record = find_latest_decision(core, record)
+    if not is_decision(record):
         return ()
-    held = core.store.find_existing_ids(named.body.votes)
-    return tuple(vote for vote in named.body.votes if vote not in held)
+    stored_votes = core.store.find_existing_ids(record.body.votes)
+    return tuple(vote for vote in record.body.votes if vote not in stored_votes)
 
 
-def build_intent_view(core: CoalitionCore, intent_id: bytes, public: str) -> Json:
+def build_intent_view(core: CoalitionCore, intent_id: bytes, public_key: str) -> Json:
     """Return one intent for a person who may approve it.
 
     The answer has the record as it was signed, what else the node knows of it, and whether a key's approval would help.
@@ -211,24 +213,28 @@ def build_intent_view(core: CoalitionCore, intent_id: bytes, public: str) -> Jso
     Raises:
         Refused: `not_found`, `form_invalid`.
     """
-    shown = intents_and_decisions.build_intent_details(core, intent_id)
-    asked = core.holdings.get(intent_id, Intent)
-    if asked is None:
+    view = intents_and_decisions.build_intent_details(core, intent_id)
+    intent_record = core.record_set.get(intent_id, Intent)
+    if intent_record is None:
         raise RequestRefusedError(
             "not_found", f"This node has no intent with the ID {intent_id.hex()[:16]}.", 404
         )
     # Approvals that were withdrawn or have expired are needed again, even before the members are asked again.
-    ended = (row for row in shown["approvals"] if row["state"] in ("withdrawn", "expired"))
-    wanted = get_required_approval_classes(shown.get("needs", ())).union(*(row["classes"] for row in ended))
+    lapsed = (row for row in view["approvals"] if row["state"] in ("withdrawn", "expired"))
+    required_classes = get_required_approval_classes(view.get("needs", ())).union(
+        *(row["classes"] for row in lapsed)
+    )
     details: dict[str, Any] = {
-        "record": base64.b64encode(asked.record.to_bytes()).decode(),
+        "record": base64.b64encode(intent_record.record.to_bytes()).decode(),
         "facts": build_request_facts(core, intent_id),
-        "wanted": sorted(wanted),
-        "entitlements": list_approval_eligibility(core, asked, public, wanted) if public else [],
-        "signing": find_signable_held_run(core, asked, shown.get("needs", ()), public),
-        "codes": describe_codes(shown),
+        "wanted": sorted(required_classes),
+        "entitlements": list_approval_eligibility(core, intent_record, public_key, required_classes)
+        if public_key
+        else [],
+        "signing": find_signable_held_run(core, intent_record, view.get("needs", ()), public_key),
+        "codes": describe_codes(view),
     }
-    return shown | _get_requester_kind(core, asked.body) | details | _get_member_and_time(core)
+    return view | _get_requester_kind(core, intent_record.body) | details | _get_member_and_time(core)
 
 
 def _get_member_and_time(core: CoalitionCore) -> dict[str, Any]:
@@ -241,15 +247,15 @@ def describe_codes(value: Any) -> dict[str, Json]:
     return {
         code: [
             {
-                "family": page.family,
-                "effect": page.effect,
-                "meaning": page.meaning,
-                "who": page.who,
-                "how": page.how,
-                "commands": list(page.commands),
+                "family": entry.family,
+                "effect": entry.effect,
+                "meaning": entry.meaning,
+                "who": entry.who,
+                "how": entry.how,
+                "commands": list(entry.commands),
             }
-            for page in load_catalog()[code]
-            if page.family in _FAMILIES
+            for entry in load_catalog()[code]
+            if entry.family in _FAMILIES
         ]
         for code in sorted(codes)
     }
@@ -258,24 +264,26 @@ def describe_codes(value: Any) -> dict[str, Json]:
 def _iter_codes(value: Any) -> Iterable[str]:
     """Yield every code in a view: of causes, needs, obligations, stopped steps, and members who gave no vote."""
     if isinstance(value, Mapping):
-        held = cast("Mapping[str, Any]", value)
-        if isinstance(held.get("code"), str):
-            yield held["code"]
-        if isinstance(held.get("codes"), list):
-            yield from held["codes"]
-        if isinstance(held.get("votes"), Mapping):
-            yield from (word for word in held["votes"].values() if isinstance(word, str))
-        for part in held.values():
+        fields = cast("Mapping[str, Any]", value)
+        if isinstance(fields.get("code"), str):
+            yield fields["code"]
+        if isinstance(fields.get("codes"), list):
+            yield from fields["codes"]
+        if isinstance(fields.get("votes"), Mapping):
+            yield from (vote for vote in fields["votes"].values() if isinstance(vote, str))
+        for part in fields.values():
             yield from _iter_codes(part)
     elif isinstance(value, list | tuple):
         for part in cast("list[Any]", value):
             yield from _iter_codes(part)
 
 
-def list_other_coalitions_with_credential(core: CoalitionCore, public: str) -> Json:
+def list_other_coalitions_with_credential(core: CoalitionCore, public_key: str) -> Json:
     """Return the node's other coalitions in which a key has a credential."""
     others = (
-        other for other in core.coalitions.list_other_cores(core) if find_credentials_for_key(other, public)
+        other
+        for other in core.coalitions.list_other_cores(core)
+        if find_credentials_for_key(other, public_key)
     )
     return [{"name": other.name, "coalition": other.coalition.hex()} for other in others]
 
@@ -285,15 +293,15 @@ def list_coalition_choices(core: CoalitionCore) -> Json:
 
     `option` is the value of `--coalition` for it, and `commands` are those that need this option.
     """
-    belongings = [other.coalitions.summarize_membership(other) for other in core.coalitions]
+    memberships = [other.coalitions.summarize_membership(other) for other in core.coalitions]
     return [
         {
             "name": other.name,
             "coalition": other.coalition.hex(),
             "option": quote_for_shell(
-                get_coalition_label(other.coalitions.summarize_membership(other), belongings)
+                get_coalition_label(other.coalitions.summarize_membership(other), memberships)
             ),
-            "commands": sorted(NEED_COALITION),
+            "commands": sorted(COMMANDS_NEEDING_COALITION),
             "shown": other is core,
             "waiting": len(waiting_list.collect_all_waiting(other)),
         }

@@ -23,7 +23,7 @@ VersionSlot: TypeAlias = tuple[str, str, str, int]
 VotingRound: TypeAlias = tuple[str, str, bytes, bytes, int, bytes]
 """Kind, member, key, intent, t, and for a vote its scope."""
 
-RULES: Final = {"two_votes": "vote", "two_asks": "ask", "two_actuations": "actuation"}
+CONTRADICTION_RULES: Final = {"two_votes": "vote", "two_asks": "ask", "two_actuations": "actuation"}
 """The rules that two records can break together, each with the kind of both records."""
 
 
@@ -46,8 +46,8 @@ def get_voting_round(record: AnyRecord) -> VotingRound | None:
     match record.body:
         case Vote() as vote:
             return ("vote", record.member, record.header.key, vote.intent, vote.t, vote.scope)
-        case VoteRequest() as ask:
-            return ("ask", record.member, record.header.key, ask.intent, ask.t, b"")
+        case VoteRequest() as vote_request:
+            return ("ask", record.member, record.header.key, vote_request.intent, vote_request.t, b"")
         case _:
             return None
 
@@ -57,26 +57,26 @@ def get_round_or_slot(record: AnyRecord) -> Hashable | None:
     return get_voting_round(record) or get_version_slot(record)
 
 
-def are_contradictory(one: AnyRecord, other: AnyRecord) -> bool:
+def are_contradictory(first: AnyRecord, second: AnyRecord) -> bool:
     """Whether two verified records cannot both be honest: they differ, and are for the same round or slot."""
-    place = get_round_or_slot(one)
-    return place is not None and place == get_round_or_slot(other) and one.id != other.id
+    round_or_slot = get_round_or_slot(first)
+    return round_or_slot is not None and round_or_slot == get_round_or_slot(second) and first.id != second.id
 
 
 def get_contradiction_rule(record: AnyRecord) -> str:
     """The rule that two records of this record's kind can break; empty if the kind has no such rule."""
-    return next((rule for rule, kind in RULES.items() if kind == record.header.kind), "")
+    return next((rule for rule, kind in CONTRADICTION_RULES.items() if kind == record.header.kind), "")
 
 
-def build_misbehavior_proof(one: AnyRecord, other: AnyRecord) -> MisbehaviorProof | None:
+def build_misbehavior_proof(first: AnyRecord, second: AnyRecord) -> MisbehaviorProof | None:
     """The body of the proof that two records contradict each other.
 
     Returns None if they do not contradict each other, or if both do not fit into one body.
     """
-    if not are_contradictory(one, other):
+    if not are_contradictory(first, second):
         return None
-    records = tuple(r.record.to_bytes() for r in sorted((one, other), key=lambda r: r.id))
-    body = MisbehaviorProof(salt=bytes(SALT_BYTES), rule=get_contradiction_rule(one), records=records)
+    records = tuple(r.record.to_bytes() for r in sorted((first, second), key=lambda r: r.id))
+    body = MisbehaviorProof(salt=bytes(SALT_BYTES), rule=get_contradiction_rule(first), records=records)
     return body if len(encode(body)) <= BODY_BYTES_MAX else None
 
 
@@ -86,7 +86,7 @@ def decode_proof_records(body: MisbehaviorProof) -> tuple[SignedRecord, ...]:
     Raises:
         DecodeError: one of the two is not a record.
     """
-    if body.rule not in RULES:
+    if body.rule not in CONTRADICTION_RULES:
         return ()
     return tuple(decode_record(data) for data in body.records)
 

@@ -22,7 +22,7 @@ def compute_control_subject(claim: ControlClaim) -> bytes:
     return sha256(f"comity control {claim}".encode())
 
 
-CONTROLS: Final[dict[bytes, ControlClaim]] = {
+CONTROL_CLAIMS_BY_SUBJECT: Final[dict[bytes, ControlClaim]] = {
     compute_control_subject(claim): claim for claim in get_args(ControlClaim)
 }
 """The claims, by their subjects."""

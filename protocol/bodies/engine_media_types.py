@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 ENGINE_TABLE: Final = "application/vnd.comity.engine-table.v1"
 _APPLIED: Final = "; permit=applied"
 _CHECKED: Final = "; permit=checked"
-AS_VIEW: Final = "; view=when-built"
+VIEW_SUFFIX: Final = "; view=when-built"
 """Follows the media type of an export that is a view. Its later rows are not searched."""
-VIEW_SEEN: Final = "The table is a view, so Comity scanned its rows only at build time."
+VIEW_MESSAGE: Final = "The table is a view, so Comity scanned its rows only at build time."
 
 
 def build_engine_media_type(dialect: str, *, is_applied: bool) -> str:
@@ -60,53 +60,55 @@ class EnforcementDetails(TypedDict, total=False):
 
 
 def summarize_enforcement(
-    version: MaterializationRecord, beyond: list[str]
+    version: MaterializationRecord, disallowed: list[str]
 ) -> tuple[list[str], EnforcementDetails]:
     """The columns that count as withheld from a version, and what else its record says. All views ask here.
 
     Args:
         beyond: the columns that its permit does not allow. They count as withheld if the record says no more.
     """
-    withheld, how = summarize_content_enforcement(version.content, beyond)
-    if AS_VIEW in version.content.media_type:
-        how["seen"] = f"{how.get('seen', '')} {VIEW_SEEN}".lstrip()
+    withheld, details = summarize_content_enforcement(version.content, disallowed)
+    if VIEW_SUFFIX in version.content.media_type:
+        details["seen"] = f"{details.get('seen', '')} {VIEW_MESSAGE}".lstrip()
     if not version.returned or is_written_externally(version.content.media_type):
-        return withheld, how
-    had = set(map(fold_case, version.withheld))
-    how["columns_not_allowed"] = [name for name in beyond if fold_case(name) not in had]
-    how["columns_unnamed"] = max(0, version.returned - len(version.content.columns) - len(version.withheld))
-    places = {fold_case(name): place for place, name in enumerate(beyond)}
-    return sorted(version.withheld, key=lambda name: places.get(fold_case(name), len(places))), how
+        return withheld, details
+    withheld_names = set(map(fold_case, version.withheld))
+    details["columns_not_allowed"] = [name for name in disallowed if fold_case(name) not in withheld_names]
+    details["columns_unnamed"] = max(
+        0, version.returned - len(version.content.columns) - len(version.withheld)
+    )
+    positions = {fold_case(name): position for position, name in enumerate(disallowed)}
+    return sorted(version.withheld, key=lambda name: positions.get(fold_case(name), len(positions))), details
 
 
 def summarize_content_enforcement(
-    content: Content, beyond: list[str]
+    content: Content, disallowed: list[str]
 ) -> tuple[list[str], EnforcementDetails]:
     """As `enforced`, from the content alone. Reports up to form 5 know no more."""
-    how, dialect = (
+    enforcement, dialect = (
         get_enforcement_mode(content.media_type),
         re.search(r"dialect=([\w.-]+)", content.media_type),
     )
-    if not how:
-        return beyond, {}
+    if not enforcement:
+        return disallowed, {}
     where = f" in {dialect[1]}" if dialect else ""
-    names = "includes its column names and content hash"
+    record_contents = "includes its column names and content hash"
     if content.bound_by == "nothing":
-        names = (
+        record_contents = (
             "includes only its column names"
             if content.columns
             else "includes neither its column names nor a content hash"
         )
-    if how == "applied":
-        seen = f"Comity applied the permit to the table{where}. The record {names}."
-        return beyond, {"enforcement": how, "seen": seen}
-    seen = f"Comity checked the table{where} but did not write it. The record {names}."
-    return [], {"enforcement": how, "seen": seen, "columns_not_allowed": beyond}
+    if enforcement == "applied":
+        message = f"Comity applied the permit to the table{where}. The record {record_contents}."
+        return disallowed, {"enforcement": enforcement, "seen": message}
+    message = f"Comity checked the table{where} but did not write it. The record {record_contents}."
+    return [], {"enforcement": enforcement, "seen": message, "columns_not_allowed": disallowed}
 
 
-def format_disallowed_columns(how: EnforcementDetails) -> str:
+def format_disallowed_columns(details: EnforcementDetails) -> str:
     """The sentence about the columns that a table may not have, and did not have; empty if there are none."""
-    names = ", ".join(how.get("columns_not_allowed", ()))
+    names = ", ".join(details.get("columns_not_allowed", ()))
     return names and f"When Comity checked the table, it did not contain these disallowed columns: {names}."
 
 

@@ -17,19 +17,19 @@ from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import (
     ADVERSE_PER_VOTE_MAX,
     CLAIMS_MAX,
-    CLASSES_MAX,
     COLUMNS_MAX,
     CROSSINGS_MAX,
+    DEPENDENCY_RECORDS_MAX,
     INPUTS_MAX,
-    ITEMS_MAX,
+    INTENT_PARTITIONS_MAX,
     KEYS_MAX,
     MEMBERS_MAX,
     OWNERS_MAX,
-    RELIED_MAX,
+    PARTITION_GROUPS_MAX,
     SCOPES_MAX,
     SEAL_BYTES,
     SIGNED_NOTE_BYTES_MAX,
-    TERMS_MAX,
+    STATE_ENTRIES_MAX,
 )
 from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import (
@@ -50,7 +50,7 @@ from comity.protocol.serialization.identifiers import (
 Partition: TypeAlias = ShortText
 """A partition key, empty for an asset without partitions; a keyed hash if the policy calls the key personal."""
 
-Digests: TypeAlias = Annotated[tuple[Digest, ...], msgspec.Meta(max_length=RELIED_MAX)]
+Digests: TypeAlias = Annotated[tuple[Digest, ...], msgspec.Meta(max_length=DEPENDENCY_RECORDS_MAX)]
 Columns: TypeAlias = Annotated[tuple[ColumnName, ...], msgspec.Meta(max_length=COLUMNS_MAX)]
 
 
@@ -80,7 +80,7 @@ class ColumnAnnotation(CanonicalStruct, frozen=True):
     """
 
     name: ColumnName
-    classes: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
+    classes: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=STATE_ENTRIES_MAX)] = ()
     sources: Columns = ()
     copy_of: Columns = ()
 
@@ -119,13 +119,15 @@ class PartitionGroup(CanonicalStruct, frozen=True):
     """
 
     asset: AssetId
-    items: Annotated[tuple[OutputPartition, ...], msgspec.Meta(min_length=1, max_length=ITEMS_MAX)]
+    items: Annotated[
+        tuple[OutputPartition, ...], msgspec.Meta(min_length=1, max_length=INTENT_PARTITIONS_MAX)
+    ]
     columns: Columns = ()
     inputs: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=INPUTS_MAX)] = ()
     media_type: ShortText = ""
     reversible: bool = False
     external_effect: bool = False
-    parents: Annotated[tuple[Natural, ...], msgspec.Meta(max_length=CLASSES_MAX)] = ()
+    parents: Annotated[tuple[Natural, ...], msgspec.Meta(max_length=PARTITION_GROUPS_MAX)] = ()
     column_notes: Annotated[tuple[ColumnAnnotation, ...], msgspec.Meta(max_length=COLUMNS_MAX)] = ()
     crossings: Annotated[tuple[Crossing, ...], msgspec.Meta(max_length=CROSSINGS_MAX)] = ()
     source: Digest | None = None
@@ -144,9 +146,9 @@ class PartitionGroup(CanonicalStruct, frozen=True):
 
         Nodes list items in the order of their partitions, so a binary search finds one among thousands.
         """
-        likely = bisect_left(self.items, partition, key=lambda item: item.partition)
-        if likely < len(self.items) and self.items[likely].partition == partition:
-            return likely
+        candidate = bisect_left(self.items, partition, key=lambda item: item.partition)
+        if candidate < len(self.items) and self.items[candidate].partition == partition:
+            return candidate
         return next((i for i, item in enumerate(self.items) if item.partition == partition), None)
 
 
@@ -181,7 +183,9 @@ class Intent(CanonicalStruct, frozen=True):
     purpose: Code
     code: CodeReference
     run: RunReference
-    classes: Annotated[tuple[PartitionGroup, ...], msgspec.Meta(min_length=1, max_length=CLASSES_MAX)]
+    classes: Annotated[
+        tuple[PartitionGroup, ...], msgspec.Meta(min_length=1, max_length=PARTITION_GROUPS_MAX)
+    ]
     expires: Timestamp
     attempts_max: Annotated[int, msgspec.Meta(ge=1, le=100)]
     critical: tuple[ShortText, ...] = ()
@@ -207,7 +211,7 @@ class LaunchTicket(CanonicalStruct, frozen=True):
     assets: Annotated[tuple[AssetPattern, ...], msgspec.Meta(min_length=1, max_length=256)]
     not_before: Timestamp
     not_after: Timestamp
-    partitions: Annotated[tuple[Partition, ...], msgspec.Meta(max_length=ITEMS_MAX)] = ()
+    partitions: Annotated[tuple[Partition, ...], msgspec.Meta(max_length=INTENT_PARTITIONS_MAX)] = ()
     purpose: ShortText = ""
     critical: tuple[ShortText, ...] = ()
 
@@ -246,14 +250,14 @@ class ContextMeasurement(CanonicalStruct, frozen=True):
     code_files: Natural
     image: Digest | None = None
     lock: Digest | None = None
-    sources: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=CLASSES_MAX)] = ()
+    sources: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=PARTITION_GROUPS_MAX)] = ()
 
 
 class Attestation(CanonicalStruct, frozen=True):
     """Evidence of an execution context, bound to one intent (RFC 9334, section 8.1).
 
     `binding` is the digest that ties it to intent, node key, context key, measurement and challenges.
-    `blob` is the encoded evidence of a device (`Quoted`), of the kind that `type` names.
+    `blob` is the encoded evidence of a device (`HardwareEvidence`), of the kind that `type` names.
     """
 
     salt: Salt
@@ -355,7 +359,9 @@ class Vote(CanonicalStruct, frozen=True):
     epoch: Digest
     engine: Digest
     expires: Timestamp
-    judgements: Annotated[tuple[GroupEvaluation, ...], msgspec.Meta(min_length=1, max_length=CLASSES_MAX)]
+    judgements: Annotated[
+        tuple[GroupEvaluation, ...], msgspec.Meta(min_length=1, max_length=PARTITION_GROUPS_MAX)
+    ]
     working: Digest
     adverse: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=ADVERSE_PER_VOTE_MAX)] = ()
     critical: tuple[ShortText, ...] = ()
@@ -371,7 +377,7 @@ class Claim(CanonicalStruct, frozen=True):
     `state` is the governance state of the output.
     """
 
-    index: Annotated[int, msgspec.Meta(ge=0, lt=CLASSES_MAX)]
+    index: Annotated[int, msgspec.Meta(ge=0, lt=PARTITION_GROUPS_MAX)]
     mode: OutcomeKind
     extent: Extent
     state: GovernanceState
@@ -394,7 +400,7 @@ class Permit(CanonicalStruct, frozen=True):
     t: Timestamp
     scope: Digest
     epoch: Digest
-    claims: Annotated[tuple[Claim, ...], msgspec.Meta(min_length=1, max_length=CLASSES_MAX)]
+    claims: Annotated[tuple[Claim, ...], msgspec.Meta(min_length=1, max_length=PARTITION_GROUPS_MAX)]
     votes: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
     expires: Timestamp
     critical: tuple[ShortText, ...] = ()

@@ -11,7 +11,7 @@ import msgspec
 
 from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.decision_inputs.evidence import Hardware
-from comity.protocol.decision_inputs.execution_modes import WAYS_MAX
+from comity.protocol.decision_inputs.execution_modes import EXECUTION_MODES_MAX
 from comity.protocol.limits import (
     ADDRESSES_MAX,
     CHAIN_MAX,
@@ -26,13 +26,13 @@ from comity.protocol.limits import (
     POLICIES_MAX,
     RECOGNITIONS_MAX,
     SCOPES_MAX,
+    STATE_ENTRIES_MAX,
     STRING_BYTES_MAX,
-    TERMS_MAX,
 )
 from comity.protocol.pooling.terms import TABLES_MAX, TableTerms
 from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import (
-    SHOWN,
+    PRINTABLE_PATTERN,
     AssetPattern,
     ClassName,
     Code,
@@ -50,7 +50,9 @@ from comity.protocol.serialization.identifiers import (
 )
 
 Suite: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[a-z0-9][a-z0-9+-]{0,31}\Z")]
-ColumnName: TypeAlias = Annotated[str, msgspec.Meta(pattern=SHOWN, min_length=1, max_length=COLUMN_CHARS_MAX)]
+ColumnName: TypeAlias = Annotated[
+    str, msgspec.Meta(pattern=PRINTABLE_PATTERN, min_length=1, max_length=COLUMN_CHARS_MAX)
+]
 Patterns: TypeAlias = Annotated[tuple[AssetPattern, ...], msgspec.Meta(max_length=PATTERNS_MAX)]
 _DigestList: TypeAlias = Annotated[tuple[Digest, ...], msgspec.Meta(max_length=256)]
 RuleText: TypeAlias = Annotated[str, msgspec.Meta(max_length=STRING_BYTES_MAX)]
@@ -178,7 +180,7 @@ class Export(CanonicalStruct, frozen=True):
     plain: _Columns = ()
     personal: _Columns = ()
     replaced: _Columns = ()
-    replaced_classes: Annotated[tuple[Code, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
+    replaced_classes: Annotated[tuple[Code, ...], msgspec.Meta(max_length=STATE_ENTRIES_MAX)] = ()
     lifts: Annotated[tuple[ShortText, ...], msgspec.Meta(max_length=256)] = ()
     withheld: _Columns = ()
 
@@ -218,7 +220,7 @@ class Purpose(CanonicalStruct, frozen=True):
 
     name: Code
     columns: _Columns = ()
-    ways: Annotated[tuple[Code, ...], msgspec.Meta(max_length=WAYS_MAX)] = ()
+    ways: Annotated[tuple[Code, ...], msgspec.Meta(max_length=EXECUTION_MODES_MAX)] = ()
 
 
 class Release(CanonicalStruct, frozen=True):
@@ -231,7 +233,7 @@ class Release(CanonicalStruct, frozen=True):
 
     data_class: ClassName
     recipients: Annotated[tuple[Recipient, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
-    approvals: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
+    approvals: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=STATE_ENTRIES_MAX)] = ()
     each_version: bool = False
     critical: tuple[ShortText, ...] = ()
 

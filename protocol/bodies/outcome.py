@@ -15,7 +15,7 @@ from typing import Annotated, Final, TypeAlias, TypeVar
 
 import msgspec
 
-from comity.protocol.limits import COLUMNS_MAX, ITEMS_MAX, RANGES_MAX
+from comity.protocol.limits import COLUMNS_MAX, INTENT_PARTITIONS_MAX, RANGES_MAX
 from comity.protocol.serialization.encoding import CanonicalStruct, encode
 from comity.protocol.serialization.identifiers import Code, Int, ShortText
 
@@ -39,7 +39,7 @@ class OutcomeKind(enum.StrEnum):
 
 _RANKS: Final = {mode: rank for rank, mode in enumerate(OutcomeKind)}
 
-_Index: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=max(ITEMS_MAX, COLUMNS_MAX))]
+_Index: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=max(INTENT_PARTITIONS_MAX, COLUMNS_MAX))]
 Range: TypeAlias = tuple[_Index, _Index]
 """First and last index, both included."""
 Ranges: TypeAlias = Annotated[tuple[Range, ...], msgspec.Meta(max_length=RANGES_MAX)]
@@ -107,13 +107,13 @@ _T = TypeVar("_T", Obligation, Need, Cause)
 
 def merge_reasons(*groups: tuple[_T, ...]) -> tuple[_T, ...]:
     """All terms of the groups, each once, in the order of their canonical bytes."""
-    by_bytes = {encode(term): term for group in groups for term in group}
+    by_bytes = {encode(reason): reason for group in groups for reason in group}
     return tuple(by_bytes[key] for key in sorted(by_bytes))
 
 
 def contains_all_reasons(outer: tuple[_T, ...], inner: tuple[_T, ...]) -> bool:
     """Whether every term of `inner` is in `outer`."""
-    return {encode(term) for term in inner} <= {encode(term) for term in outer}
+    return {encode(reason) for reason in inner} <= {encode(reason) for reason in outer}
 
 
 def convert_indices_to_ranges(indices: set[int] | frozenset[int]) -> Ranges:
@@ -133,11 +133,11 @@ def convert_ranges_to_indices(ranges: Ranges) -> frozenset[int]:
 
 def are_ranges_canonical(ranges: Ranges) -> bool:
     """Ascending, each first <= last, with a gap between neighbours."""
-    before: int | None = None
+    previous_last: int | None = None
     for first, last in ranges:
-        if first > last or (before is not None and before + 1 >= first):
+        if first > last or (previous_last is not None and previous_last + 1 >= first):
             return False
-        before = last
+        previous_last = last
     return True
 
 
@@ -222,14 +222,14 @@ def combine_outcomes(left: Outcome, right: Outcome, full: Extent) -> Outcome:
     )
 
 
-def supports_claim(own: Outcome, claim: Outcome) -> bool:
+def supports_claim(vote_outcome: Outcome, claim: Outcome) -> bool:
     """Whether a vote of outcome `own` approves everything that `claim` says (docs/spec/decision.md section 5).
 
     The claim's mode is at or below the vote's, its extent is a subset, and its obligations are a superset. Both modes
     are at least *restrict*, because no permit claims less.
     """
     return (
-        OutcomeKind.RESTRICT.rank <= claim.mode.rank <= own.mode.rank
-        and is_extent_within(claim.extent, own.extent)
-        and contains_all_reasons(claim.obligations, own.obligations)
+        OutcomeKind.RESTRICT.rank <= claim.mode.rank <= vote_outcome.mode.rank
+        and is_extent_within(claim.extent, vote_outcome.extent)
+        and contains_all_reasons(claim.obligations, vote_outcome.obligations)
     )

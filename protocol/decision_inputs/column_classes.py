@@ -30,9 +30,9 @@ PERSONAL: Final = "personal"
 WITHOUT_CLASS: Final = "without_class"
 """The obligation of an output that declares no columns: it has no column of the class that the parameter names."""
 
-_CASED: Final = re.compile("[A-Z\u00b5-\u052f\u1e00-\u1eff]+")
+_CASED_LETTERS: Final = re.compile("[A-Z\u00b5-\u052f\u1e00-\u1eff]+")
 """Latin, Greek and Cyrillic letters. All versions of Unicode that Python has fold them alike, so all voters do."""
-_JOINED: Final = re.compile(r"(?s)(.+)(?:_(?:[xy]|left|right)|[_.:][0-9]{1,3})")
+_JOIN_SUFFIX: Final = re.compile(r"(?s)(.+)(?:_(?:[xy]|left|right)|[_.:][0-9]{1,3})")
 """The endings that pandas, polars and DuckDB add if both tables of a join have a column of one name."""
 JOINS_MAX: Final = 4
 """Endings that are taken off one name: one for each join in a row."""
@@ -40,7 +40,7 @@ WILDCARD: Final = "*"
 """Begins a name in `column_classes` that stands for all names with the same last words."""
 WORDS_MAX: Final = 4
 """Words that a wildcard can have. Each costs one more key for every column."""
-_BETWEEN_WORDS: Final = re.compile(r"[\x00-@\[-`{-\x7f]+|(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
+_WORD_BOUNDARY: Final = re.compile(r"[\x00-@\[-`{-\x7f]+|(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 """Only ASCII separates words, so that all versions of Unicode agree."""
 
 
@@ -69,7 +69,7 @@ def _split_keys(keys: bytes) -> frozenset[bytes]:
 @lru_cache(maxsize=2 * COLUMNS_MAX)
 def fold_case(name: str) -> str:
     """A name without letter case. A list that lets columns through compares these, because keys can collide."""
-    return _CASED.sub(lambda match: match[0].casefold(), name)
+    return _CASED_LETTERS.sub(lambda match: match[0].casefold(), name)
 
 
 @lru_cache(maxsize=2 * COLUMNS_MAX)
@@ -81,14 +81,14 @@ def compute_column_key(name: str) -> bytes:
 def list_pre_join_names(name: str) -> list[str]:
     """The names that a column may have had before joins renamed it, such as `email` for `email_x`."""
     names: list[str] = []
-    while len(names) < JOINS_MAX and (joined := _JOINED.fullmatch(name)):
-        names.append(name := joined[1])
+    while len(names) < JOINS_MAX and (suffix_match := _JOIN_SUFFIX.fullmatch(name)):
+        names.append(name := suffix_match[1])
     return names
 
 
 def split_into_words(name: str) -> list[str]:
     """The words of a name, such as `contact` and `Email` for `contactEmail2`."""
-    return [word for word in _BETWEEN_WORDS.split(name) if word]
+    return [word for word in _WORD_BOUNDARY.split(name) if word]
 
 
 def _compute_wildcard_key(words: Iterable[str]) -> bytes:
@@ -130,35 +130,45 @@ def compute_exemption_key(asset: str, name: str) -> bytes:
 
 def get_withheld_classes(obligations: Iterable[Obligation]) -> frozenset[str]:
     """The classes that obligations withhold from an output."""
-    return frozenset(str(term.parameters.get("class")) for term in obligations if term.code == WITHOUT_CLASS)
+    return frozenset(
+        str(obligation.parameters.get("class"))
+        for obligation in obligations
+        if obligation.code == WITHOUT_CLASS
+    )
 
 
 def get_withheld_keys(
-    classed: Iterable[ClassifiedColumns], obligations: Iterable[Obligation]
+    classified: Iterable[ClassifiedColumns], obligations: Iterable[Obligation]
 ) -> frozenset[bytes]:
     """The keys of the columns that an output must not have under these obligations."""
     classes = get_withheld_classes(obligations)
-    return frozenset(key for entry in classed if entry.column_class in classes for key in entry.to_key_set())
+    return frozenset(
+        key for entry in classified if entry.column_class in classes for key in entry.to_key_set()
+    )
 
 
 def drop_withheld_columns(names: Iterable[str], keys: bytes, exempt: Iterable[str] = ()) -> list[str]:
     """The names of a table's columns, without those that have one of these keys and are not exempt."""
-    withheld, kept = _split_keys(keys), {compute_column_key(escape_column_name(name)) for name in exempt}
-    spelled = ((name, escape_column_name(name)) for name in names)
+    withheld, exempt_keys = (
+        _split_keys(keys),
+        {compute_column_key(escape_column_name(name)) for name in exempt},
+    )
+    name_pairs = ((name, escape_column_name(name)) for name in names)
     return [
         name
-        for name, known in spelled
-        if compute_column_key(known) in kept or withheld.isdisjoint(compute_matching_keys(known))
+        for name, record_name in name_pairs
+        if compute_column_key(record_name) in exempt_keys
+        or withheld.isdisjoint(compute_matching_keys(record_name))
     ]
 
 
 def filter_listed_columns(names: Iterable[str], listed: Iterable[str]) -> list[str]:
     """The names of a table's columns that a list has, in any letter case. Both are spelled as in the table."""
-    wanted = {fold_case(escape_column_name(name)) for name in listed}
-    return [name for name in names if fold_case(escape_column_name(name)) in wanted]
+    allowed = {fold_case(escape_column_name(name)) for name in listed}
+    return [name for name in names if fold_case(escape_column_name(name)) in allowed]
 
 
 def find_exempt_columns(names: Iterable[str], keys: bytes, asset: str) -> list[str]:
     """The names of a table's columns whose exempting key is among the keys of one class."""
-    of_class = _split_keys(keys)
-    return [name for name in names if compute_exemption_key(asset, escape_column_name(name)) in of_class]
+    class_keys = _split_keys(keys)
+    return [name for name in names if compute_exemption_key(asset, escape_column_name(name)) in class_keys]

@@ -27,15 +27,15 @@ from comity.protocol.bodies.execution import (
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.decision_inputs.vouchers import RecognizedEpoch, Voucher
 from comity.protocol.limits import (
-    CLASSES_MAX,
     COLUMN_CHARS_MAX,
     COLUMNS_MAX,
     CROSSINGS_MAX,
+    DEPENDENCY_RECORDS_MAX,
     INPUTS_MAX,
     LEASE_S,
     NAME_BYTES_MAX,
+    PARTITION_GROUPS_MAX,
     RANGES_MAX,
-    RELIED_MAX,
     SIGNING_S_MAX,
     VOTE_BYTES_MAX,
 )
@@ -91,18 +91,18 @@ class EditionLimits:
     late_s: int
 
 
-_WIDE: Final = EditionLimits(
-    CLASSES_MAX, COLUMNS_MAX, COLUMN_CHARS_MAX, INPUTS_MAX, RANGES_MAX, VOTE_BYTES_MAX, SIGNING_S_MAX
+_EXTENDED_LIMITS: Final = EditionLimits(
+    PARTITION_GROUPS_MAX, COLUMNS_MAX, COLUMN_CHARS_MAX, INPUTS_MAX, RANGES_MAX, VOTE_BYTES_MAX, SIGNING_S_MAX
 )
-BOUNDS: Final = {
+EDITION_LIMITS: Final = {
     Edition.FIRST: EditionLimits(32, 1_024, NAME_BYTES_MAX, 64, 512, 65_536, LEASE_S),
-    Edition.SECOND: _WIDE,
-    Edition.THIRD: _WIDE,
-    Edition.FOURTH: _WIDE,
-    Edition.FIFTH: _WIDE,
-    Edition.SIXTH: _WIDE,
+    Edition.SECOND: _EXTENDED_LIMITS,
+    Edition.THIRD: _EXTENDED_LIMITS,
+    Edition.FOURTH: _EXTENDED_LIMITS,
+    Edition.FIFTH: _EXTENDED_LIMITS,
+    Edition.SIXTH: _EXTENDED_LIMITS,
 }
-CHANGES: Final = {
+UPGRADE_NOTES: Final = {
     Edition.FIFTH: (
         (
             "New versions that are sealed or covered by each_version get a salted digest, so the digest"
@@ -121,11 +121,11 @@ CHANGES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class LimitViolation:
-    """A value beyond the bounds of an edition: a field of `Bounds` or of a form, the count, and the most allowed."""
+    """A value beyond the bounds of an edition: a field of `EditionLimits` or of a form, the count, and the most allowed."""
 
     what: str
     count: int
-    most: int
+    limit: int
 
 
 def select_engine(accepted: Iterable[bytes], engines: Mapping[bytes, Edition]) -> tuple[bytes, Edition]:
@@ -148,45 +148,51 @@ def find_limit_violation(body: CanonicalStruct, edition: Edition, size: int = 0)
         size: the number of bytes of the body, if the body is already encoded.
     """
     return next(
-        (value for value in _iter_limit_checks(body, edition, size) if value.count > value.most), None
+        (value for value in _iter_limit_checks(body, edition, size) if value.count > value.limit), None
     )
 
 
 def _iter_limit_checks(body: CanonicalStruct, edition: Edition, size: int) -> Iterator[LimitViolation]:
-    bounds, second, third = BOUNDS[edition], int(edition >= Edition.SECOND), int(edition >= Edition.THIRD)
+    limits, has_second_edition, has_third_edition = (
+        EDITION_LIMITS[edition],
+        int(edition >= Edition.SECOND),
+        int(edition >= Edition.THIRD),
+    )
     match body:
         case Intent():
-            yield LimitViolation("classes", len(body.classes), bounds.classes)
-            parents = len(body.classes) * second
+            yield LimitViolation("classes", len(body.classes), limits.classes)
+            parents = len(body.classes) * has_second_edition
             sources = sum(group.source is not None for group in body.classes)
-            yield LimitViolation("source", sources, CLASSES_MAX if edition >= Edition.FOURTH else 0)
+            yield LimitViolation("source", sources, PARTITION_GROUPS_MAX if edition >= Edition.FOURTH else 0)
             has_copies = any(note.copy_of for group in body.classes for note in group.column_notes)
             yield LimitViolation("copy_of", has_copies, edition >= Edition.FIFTH)
             yield LimitViolation(
                 "closed", any(group.listed for group in body.classes), edition >= Edition.SIXTH
             )
             for group in body.classes:
-                yield from _iter_group_limit_checks(group, parents, bounds, third)
+                yield from _iter_group_limit_checks(group, parents, limits, has_third_edition)
         case VoteRequest():
-            yield LimitViolation("lineage", body.lineage, second)
+            yield LimitViolation("lineage", body.lineage, has_second_edition)
         case Vote():
-            yield LimitViolation("classes", len(body.judgements), bounds.classes)
-            extents = (judged.outcome.extent for judged in body.judgements)
-            yield from (LimitViolation("ranges", len(extent.columns), bounds.ranges) for extent in extents)
-            yield LimitViolation("vote_bytes", size, bounds.vote_bytes)
+            yield LimitViolation("classes", len(body.judgements), limits.classes)
+            extents = (evaluation.outcome.extent for evaluation in body.judgements)
+            yield from (LimitViolation("ranges", len(extent.columns), limits.ranges) for extent in extents)
+            yield LimitViolation("vote_bytes", size, limits.vote_bytes)
         case Permit():
-            yield LimitViolation("classes", 1 + max(claim.index for claim in body.claims), bounds.classes)
+            yield LimitViolation("classes", 1 + max(claim.index for claim in body.claims), limits.classes)
             yield from (
-                LimitViolation("ranges", len(claim.extent.columns), bounds.ranges) for claim in body.claims
+                LimitViolation("ranges", len(claim.extent.columns), limits.ranges) for claim in body.claims
             )
         case Start():
-            yield LimitViolation("last", bool(body.last), second)
+            yield LimitViolation("last", bool(body.last), has_second_edition)
         case MaterializationRecord():
-            yield from _iter_column_limit_checks(body.content.columns, bounds)
-            yield LimitViolation("inputs", len(body.inputs), bounds.inputs if second else RELIED_MAX)
-            yield LimitViolation("bound_by", body.content.bound_by is not None, second)
+            yield from _iter_column_limit_checks(body.content.columns, limits)
+            yield LimitViolation(
+                "inputs", len(body.inputs), limits.inputs if has_second_edition else DEPENDENCY_RECORDS_MAX
+            )
+            yield LimitViolation("bound_by", body.content.bound_by is not None, has_second_edition)
         case Transition():
-            yield LimitViolation("to", body.type == "cross" or body.to is not None, third)
+            yield LimitViolation("to", body.type == "cross" or body.to is not None, has_third_edition)
         case Policy():
             yield from _iter_policy_limit_checks(body, edition)
         case Voucher() | RecognizedEpoch():
@@ -200,9 +206,11 @@ def _iter_limit_checks(body: CanonicalStruct, edition: Edition, size: int) -> It
 def _iter_policy_limit_checks(body: Policy, edition: Edition) -> Iterator[LimitViolation]:
     tables = [[column.name for column in rule.columns] for rule in body.assets]
     for names in (*tables, *(purpose.columns for purpose in body.purposes)):
-        yield from _iter_column_limit_checks(names, BOUNDS[edition])
-    named = max((len(rule.column_classes) for rule in body.assets), default=0)
-    yield LimitViolation("column_classes", named, COLUMNS_MAX if edition >= Edition.FOURTH else 0)
+        yield from _iter_column_limit_checks(names, EDITION_LIMITS[edition])
+    column_class_count = max((len(rule.column_classes) for rule in body.assets), default=0)
+    yield LimitViolation(
+        "column_classes", column_class_count, COLUMNS_MAX if edition >= Edition.FOURTH else 0
+    )
     yield LimitViolation(
         "each_version", any(r.each_version for r in body.releases), edition >= Edition.FOURTH
     )
@@ -217,16 +225,16 @@ def _iter_policy_limit_checks(body: Policy, edition: Edition) -> Iterator[LimitV
 
 
 def _iter_group_limit_checks(
-    group: PartitionGroup, parents: int, bounds: EditionLimits, third: int
+    group: PartitionGroup, parents: int, limits: EditionLimits, has_third_edition: int
 ) -> Iterator[LimitViolation]:
-    yield from _iter_column_limit_checks(group.columns, bounds)
+    yield from _iter_column_limit_checks(group.columns, limits)
     yield LimitViolation("parents", len(group.parents), parents)
-    yield LimitViolation("column_notes", len(group.column_notes), COLUMNS_MAX * third)
-    yield LimitViolation("crossings", len(group.crossings), CROSSINGS_MAX * third)
-    widest = max((len(item.inputs) for item in group.items), default=0)
-    yield LimitViolation("inputs", max(len(group.inputs), widest), bounds.inputs)
+    yield LimitViolation("column_notes", len(group.column_notes), COLUMNS_MAX * has_third_edition)
+    yield LimitViolation("crossings", len(group.crossings), CROSSINGS_MAX * has_third_edition)
+    most_inputs = max((len(item.inputs) for item in group.items), default=0)
+    yield LimitViolation("inputs", max(len(group.inputs), most_inputs), limits.inputs)
 
 
-def _iter_column_limit_checks(names: Sequence[str], bounds: EditionLimits) -> Iterator[LimitViolation]:
-    yield LimitViolation("columns", len(names), bounds.columns)
-    yield LimitViolation("column_chars", max(map(len, names), default=0), bounds.column_chars)
+def _iter_column_limit_checks(names: Sequence[str], limits: EditionLimits) -> Iterator[LimitViolation]:
+    yield LimitViolation("columns", len(names), limits.columns)
+    yield LimitViolation("column_chars", max(map(len, names), default=0), limits.column_chars)

@@ -17,10 +17,10 @@ from comity.protocol.serialization.identifiers import sha256
 Hardware: TypeAlias = Literal["tpm2", "snp", "snp_vtpm", "tdx", "nitro"]
 """The kinds of evidence that a device signs."""
 
-QUOTED_BYTES_MAX: Final = 65_536
+HARDWARE_EVIDENCE_BYTES_MAX: Final = 65_536
 """Encoded evidence. A quote of Intel TDX has 5 kB, and the event log of a boot about 20 kB."""
 
-_EvidenceBytes: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=QUOTED_BYTES_MAX)]
+_EvidenceBytes: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=HARDWARE_EVIDENCE_BYTES_MAX)]
 
 PCRS: Final = (0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 14, 15)
 """The registers that the quote of a TPM has to cover. 10 changes with every file that Linux opens, and from 16 on
@@ -52,7 +52,7 @@ def compute_evidence_binding(
     intent: bytes, node_key: bytes, context_key: bytes, context: CanonicalStruct, challenges: Sequence[bytes]
 ) -> bytes:
     """The digest that ties evidence to one intent, one node, one context and the challenges that it answers."""
-    bound = {
+    fields = {
         "challenges": list(challenges),
         "context": sha256(encode(context)),
         "context_key": context_key,
@@ -60,7 +60,7 @@ def compute_evidence_binding(
         "intent": intent,
         "node_key": node_key,
     }
-    return sha256(encode(bound))
+    return sha256(encode(fields))
 
 
 def compute_tpm_digest(certificate: bytes, key: bytes) -> bytes:

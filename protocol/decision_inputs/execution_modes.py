@@ -16,32 +16,32 @@ ExecutionMode: TypeAlias = Literal["dry_run", "sampled", "isolated", "staged"]
 """`dry_run`: made, verified and taken away; `sampled`: a sample of it is kept apart; `isolated`: all of it is kept
 apart; `staged`: it takes the place of the version before, once it is verified."""
 
-WAYS: Final[tuple[ExecutionMode, ...]] = ("dry_run", "sampled", "isolated", "staged")
+EXECUTION_MODES: Final[tuple[ExecutionMode, ...]] = ("dry_run", "sampled", "isolated", "staged")
 """The least harmful first."""
-WAYS_MAX: Final = 8
+EXECUTION_MODES_MAX: Final = 8
 """Ways that a purpose may name: twice as many as there are now, to allow for ways of later versions."""
 
-_REALMS: Final[Mapping[ExecutionMode, str]] = MappingProxyType(
+_MODE_ENVIRONMENTS: Final[Mapping[ExecutionMode, str]] = MappingProxyType(
     {"dry_run": "preview/dry_run", "sampled": "preview/sampled", "isolated": "preview/isolated"}
 )
-APART: Final = frozenset(_REALMS.values())
+ISOLATED_ENVIRONMENTS: Final = frozenset(_MODE_ENVIRONMENTS.values())
 """Realms whose versions are kept apart. A request for an asset gets such a version only if it names the realm."""
 
 
-def get_mode_environment(way: ExecutionMode) -> str | None:
+def get_mode_environment(mode: ExecutionMode) -> str | None:
     """The realm that a way writes to; None for `staged`, which does not change the realm of the work."""
-    return _REALMS.get(way)
+    return _MODE_ENVIRONMENTS.get(mode)
 
 
 def get_execution_mode(realm: str) -> ExecutionMode:
     """The way of work in a realm."""
-    for way, name in _REALMS.items():
+    for mode, name in _MODE_ENVIRONMENTS.items():
         if name == realm:
-            return way
+            return mode
     return "staged"
 
 
-def sort_modes_by_impact(ways: Iterable[str]) -> tuple[ExecutionMode, ...]:
+def sort_modes_by_impact(modes: Iterable[str]) -> tuple[ExecutionMode, ...]:
     """Ways in the order of their harm, each once. Unknown ways, such as those of later versions, are left out."""
-    named = set(ways)
-    return tuple(way for way in WAYS if way in named)
+    requested = set(modes)
+    return tuple(mode for mode in EXECUTION_MODES if mode in requested)

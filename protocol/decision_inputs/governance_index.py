@@ -1,4 +1,4 @@
-"""Indexes a coalition's verified governance records in memory (`State`), and finds adverse ones, rivals, successors.
+"""Indexes a coalition's verified governance records in memory (`GovernanceIndex`), and finds adverse ones, rivals, successors.
 
 Law 5: state is a function of the set. Adding is commutative and idempotent, nothing is ever overwritten, and
 no query depends on the order of arrival.
@@ -19,24 +19,24 @@ from comity.protocol.serialization.verified import AnyRecord, Role
 _SequenceKey: TypeAlias = tuple[str, str, bytes, str, int]
 _RANKS: Final[dict[Role, int]] = {"members": 0, "organization": 0, "ballot": 1, "node": 1, "subject": 2}
 """The order of a member's adverse records about a subject, by the key that signed them. Only the first are read."""
-TAKING_BACK: Final = list_kinds_with_trait("revokes")
+REVOKING_KINDS: Final = list_kinds_with_trait("revokes")
 """Kinds that only certain keys may use on a subject. They are counted for each key, so no key crowds out another."""
 _Signer: TypeAlias = tuple[str, bytes]
 """A member and the id of one of its keys."""
 _RankedKey: TypeAlias = tuple[int, bytes]
 """The rank of a key and its id."""
-ORGANIZATION: Final = b""
+ORGANIZATION_KEYS: Final = b""
 """Stands for all keys that are an organization's own."""
-NODES: Final = b"nodes"
+NODE_KEYS: Final = b"nodes"
 """Stands for all keys of an organization's nodes."""
 
 
 def get_signer_keys(record: AnyRecord) -> tuple[_Signer, ...]:
     """The signer of a revocation or suspension: its key, and the group of keys that it belongs to."""
     if record.role == "organization":
-        return ((record.member, ORGANIZATION),)
+        return ((record.member, ORGANIZATION_KEYS),)
     signer = (record.member, record.header.key)
-    return (signer, (record.member, NODES)) if record.role == "node" else (signer,)
+    return (signer, (record.member, NODE_KEYS)) if record.role == "node" else (signer,)
 
 
 def _insert_keeping_smallest_ids(ids: list[bytes], record_id: bytes) -> None:
@@ -75,11 +75,11 @@ class GovernanceIndex:
         self.unread = UnreadRecords()
         self._read = read
         self._by_id: dict[bytes, AnyRecord] = {}
-        self._reported: dict[bytes, dict[str, dict[_RankedKey, list[bytes]]]] = {}
-        self._taken_back: dict[bytes, dict[_Signer, list[bytes]]] = {}
+        self._adverse_by_subject: dict[bytes, dict[str, dict[_RankedKey, list[bytes]]]] = {}
+        self._revocations_by_subject: dict[bytes, dict[_Signer, list[bytes]]] = {}
         self._organizations: dict[bytes, set[_Signer]] = {}
-        self._numbered: dict[_SequenceKey, set[bytes]] = {}
-        self._named: dict[tuple[str, str, str], set[bytes]] = {}
+        self._by_sequence_key: dict[_SequenceKey, set[bytes]] = {}
+        self._by_name: dict[tuple[str, str, str], set[bytes]] = {}
         self._kinds: dict[str, set[bytes]] = {}
         self._sorted_kinds: dict[str, tuple[bytes, ...]] = {}
         for record in records:
@@ -91,30 +91,30 @@ class GovernanceIndex:
             return False
         self._by_id[record.id] = record
         header = record.header
-        if header.kind in TAKING_BACK:
+        if header.kind in REVOKING_KINDS:
             for subject, signer in product(header.subject, get_signer_keys(record)):
                 if record.role == "organization":
                     self._organizations.setdefault(subject, set()).add(signer)
-                by_signer = self._taken_back.setdefault(subject, {})
+                by_signer = self._revocations_by_subject.setdefault(subject, {})
                 _insert_keeping_smallest_ids(by_signer.setdefault(signer, []), record.id)
         elif record.is_adverse():
             ranked_key = (_RANKS[record.role], header.key)
             for subject in header.subject:
-                by_key = self._reported.setdefault(subject, {}).setdefault(record.member, {})
+                by_key = self._adverse_by_subject.setdefault(subject, {}).setdefault(record.member, {})
                 _insert_keeping_smallest_ids(by_key.setdefault(ranked_key, []), record.id)
         self._kinds.setdefault(header.kind, set()).add(record.id)
         self._sorted_kinds.pop(header.kind, None)
         key = get_sequence_key(record)
         if key is not None:
-            self._numbered.setdefault(key, set()).add(record.id)
-        self._named.setdefault((header.kind, header.member, header.name), set()).add(record.id)
+            self._by_sequence_key.setdefault(key, set()).add(record.id)
+        self._by_name.setdefault((header.kind, header.member, header.name), set()).add(record.id)
         return True
 
     def _load(self, ids: Iterable[bytes]) -> None:
         """Read those of the records that are not in memory, and the authorities above them."""
-        wanted = self.unread.pop_with_authorities(ids)
-        if wanted and self._read is not None:
-            self._read(wanted)
+        unloaded_ids = self.unread.pop_with_authorities(ids)
+        if unloaded_ids and self._read is not None:
+            self._read(unloaded_ids)
 
     def load_records_about(self, subjects: Iterable[bytes]) -> None:
         """Read the records about some subjects that are not in memory."""
@@ -151,7 +151,7 @@ class GovernanceIndex:
     def find_adverse_records(
         self,
         subjects: Iterable[bytes],
-        may_take_back: Callable[[bytes], Collection[_Signer]] | None = None,
+        get_allowed_revokers: Callable[[bytes], Collection[_Signer]] | None = None,
     ) -> tuple[AnyRecord, ...]:
         """Adverse records about any of the subjects, in the order of their ids.
 
@@ -170,12 +170,14 @@ class GovernanceIndex:
         subjects = tuple(subjects)
         self.load_records_about(subjects)
         for subject in subjects:
-            for by_key in self._reported.get(subject, {}).values():
+            for by_key in self._adverse_by_subject.get(subject, {}).values():
                 ids.update(_select_round_robin(by_key))
-            by_signer = self._taken_back.get(subject)
+            by_signer = self._revocations_by_subject.get(subject)
             if by_signer:
                 organizations = self._organizations.get(subject, ())
-                for signer in may_take_back(subject) if may_take_back is not None else organizations:
+                for signer in (
+                    get_allowed_revokers(subject) if get_allowed_revokers is not None else organizations
+                ):
                     ids.update(by_signer.get(signer, ()))
         return tuple(self._by_id[i] for i in sorted(ids))
 
@@ -183,12 +185,12 @@ class GovernanceIndex:
         """Other records with the same author, kind, name and number. If there is one, neither record counts."""
         self._load(self.unread.find_ids_by_name(record.header))
         key = get_sequence_key(record)
-        ids = self._numbered.get(key, set()) if key is not None else set[bytes]()
+        ids = self._by_sequence_key.get(key, set()) if key is not None else set[bytes]()
         return tuple(self._by_id[i] for i in sorted(ids - {record.id}))
 
     def find_successors(self, record: AnyRecord) -> tuple[AnyRecord, ...]:
         """Records of the same organization, kind and name with a higher number."""
         header = record.header
         self._load(self.unread.find_ids_by_name(header))
-        ids = self._named.get((header.kind, header.member, header.name), set())
+        ids = self._by_name.get((header.kind, header.member, header.name), set())
         return tuple(self._by_id[i] for i in sorted(ids) if self._by_id[i].header.number > header.number)

@@ -13,7 +13,7 @@ import msgspec
 
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.column_classes import ClassifiedColumns
-from comity.protocol.limits import OWNERS_MAX, TERMS_MAX
+from comity.protocol.limits import OWNERS_MAX, STATE_ENTRIES_MAX
 from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import ClassName, Code, MemberId, PartsPerMillion, Realm
 
@@ -34,9 +34,9 @@ class GovernanceState(CanonicalStruct, frozen=True):
     owners: Annotated[tuple[MemberId, ...], msgspec.Meta(min_length=1, max_length=OWNERS_MAX)]
     purpose: Code
     weight: PartsPerMillion
-    data_classes: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
-    authority_classes: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
-    restrictions: Annotated[tuple[Obligation, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
-    column_classes: Annotated[tuple[ClassifiedColumns, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
+    data_classes: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=STATE_ENTRIES_MAX)] = ()
+    authority_classes: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=STATE_ENTRIES_MAX)] = ()
+    restrictions: Annotated[tuple[Obligation, ...], msgspec.Meta(max_length=STATE_ENTRIES_MAX)] = ()
+    column_classes: Annotated[tuple[ClassifiedColumns, ...], msgspec.Meta(max_length=STATE_ENTRIES_MAX)] = ()
     context_key: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     vouched: bool = False

@@ -23,16 +23,16 @@ def get_ticket_id(record: AnyRecord) -> bytes | None:
     return record.header.subject[0]
 
 
-def is_second_run(one: AnyRecord, other: AnyRecord, ticket: AnyRecord) -> bool:
+def is_second_run(first: AnyRecord, second: AnyRecord, ticket: AnyRecord) -> bool:
     """Whether two intents of one member are under one ticket that names no run, for different runs."""
     return (
         isinstance(ticket.body, LaunchTicket)
-        and isinstance(one.body, Intent)
-        and isinstance(other.body, Intent)
+        and isinstance(first.body, Intent)
+        and isinstance(second.body, Intent)
         and not ticket.body.run
-        and one.member == other.member
-        and get_ticket_id(one) == get_ticket_id(other) == ticket.id
-        and one.body.run.run != other.body.run.run
+        and first.member == second.member
+        and get_ticket_id(first) == get_ticket_id(second) == ticket.id
+        and first.body.run.run != second.body.run.run
     )
 
 

@@ -16,7 +16,7 @@ from typing import Final
 from comity.protocol.decision_inputs.value_obligations import PSEUDONYM, SHARED
 
 KEYS_DIFFER: Final = "pseudonyms_differ"
-OLDER_ROWS: Final = "; older-rows=possible"
+OLDER_ROWS_SUFFIX: Final = "; older-rows=possible"
 """Ends the media type of a version that may have rows of earlier runs. They have not met the lists of its inputs."""
 
 
@@ -39,7 +39,7 @@ class MaskedColumn:
     over: tuple[str, ...] = ()
     """The ids of the keys before, if these are pseudonyms of pseudonyms."""
     lists: tuple[str, ...] = ()
-    """The lists that were applied to the real values, as `list_term` names them."""
+    """The lists that were applied to the real values, as `format_list_filter` names them."""
     via: str = ""
     """The input of the step that has the column."""
     stays: bool = False
@@ -52,12 +52,12 @@ class MaskedColumn:
 
     def can_join(self, other: MaskedColumn) -> bool:
         """Whether equal values have got equal pseudonyms in both."""
-        mine, others = set(self.keys), set(other.keys)
+        own_keys, others = set(self.keys), set(other.keys)
         if (self.kind, self.over) != (other.kind, other.over):
             return False
         if self.kind == SHARED and self.writer != other.writer:
-            return not mine.isdisjoint(others)
-        return mine <= others or others <= mine
+            return not own_keys.isdisjoint(others)
+        return own_keys <= others or others <= own_keys
 
     def format_assets_to_rematerialize(self) -> str:
         """The assets to make again."""
@@ -70,7 +70,7 @@ class UpstreamMasking:
 
     replaced: list[MaskedColumn] = field(default_factory=list[MaskedColumn])
     met: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
-    """For an extract: the conditions that its table has met, and that cannot be applied again. Each is a `list_term` or
+    """For an extract: the conditions that its table has met, and that cannot be applied again. Each is a `format_list_filter` or
     a code, with its columns in lower case or `class=NAME`."""
     by_agent: str = ""
     """For an extract: an asset whose values an agent has chosen, and that its table is or is made from."""
@@ -94,10 +94,10 @@ def find_common_list_filters(
         tables: the columns of each extract in lower case, and its lists, each with its column.
     """
     return {
-        term
+        list_filter
         for _, applied in tables
-        for term, column in applied
-        if all(column not in columns or (term, column) in others for columns, others in tables)
+        for list_filter, column in applied
+        if all(column not in columns or (list_filter, column) in others for columns, others in tables)
     }
 
 
@@ -112,26 +112,26 @@ def _group_pseudonyms_by_input(replacements: Iterable[MaskedColumn]) -> list[lis
 def find_column_pseudonyms(replacements: Iterable[MaskedColumn], column: str) -> list[MaskedColumn]:
     """The pseudonyms that a column may have: those of its name in each input, or else all of that input."""
     pseudonyms: list[MaskedColumn] = []
-    for of_input in _group_pseudonyms_by_input(replacements):
-        pseudonyms += [entry for entry in of_input if entry.column == column.casefold()] or of_input
+    for input_columns in _group_pseudonyms_by_input(replacements):
+        pseudonyms += [entry for entry in input_columns if entry.column == column.casefold()] or input_columns
     return pseudonyms
 
 
 def add_masked_column(replacements: Collection[MaskedColumn], new: MaskedColumn) -> set[MaskedColumn]:
     """The replacements in a table after one more. A mask ends pseudonyms, and another key is stacked on theirs."""
-    before = {old for old in replacements if old.code == PSEUDONYM and old.column == new.column}
-    if new.code != PSEUDONYM or not before:
-        return {*replacements, new} - before
+    existing = {old for old in replacements if old.code == PSEUDONYM and old.column == new.column}
+    if new.code != PSEUDONYM or not existing:
+        return {*replacements, new} - existing
     if all(replace(old, over=()).can_join(new) for old in find_column_pseudonyms(replacements, new.column)):
         # Pseudonyms of this key stay as they are.
-        return {*replacements, *(replace(new, over=old.over) for old in before)}
-    again = (
+        return {*replacements, *(replace(new, over=old.over) for old in existing)}
+    rekeyed = (
         replace(
             old, kind=new.kind, keys=new.keys, over=tuple(sorted({*old.keys, *old.over})), stays=new.stays
         )
-        for old in before
+        for old in existing
     )
-    return {*(set(replacements) - before), *again}
+    return {*(set(replacements) - existing), *rekeyed}
 
 
 def _iter_unjoinable_pairs(
@@ -139,23 +139,23 @@ def _iter_unjoinable_pairs(
 ) -> Iterator[tuple[MaskedColumn, MaskedColumn, bool]]:
     """Pairs of pseudonyms that do not join, and whether they were meant to."""
     inputs = _group_pseudonyms_by_input(sorted(set(clear_applied_lists(replacements))))
-    for of_input in inputs:
+    for input_columns in inputs:
         # The partitions of one table.
-        pairs = (pair for pair in combinations(of_input, 2) if pair[0].column == pair[1].column)
+        pairs = (pair for pair in combinations(input_columns, 2) if pair[0].column == pair[1].column)
         yield from ((a, b, True) for a, b in pairs if a.writer == b.writer and not a.can_join(b) and a.column)
-    for of_input, others in permutations(inputs, 2):
-        for one in of_input:
-            alike = [other for other in others if one.column and other.column == one.column]
-            alike = alike or [other for other in others if other.kind == one.kind]
-            if not any(map(one.can_join, alike or others)):
-                for other in alike or others:
-                    yield one, other, bool(alike) and _should_share_pseudonym_key(one, other)
+    for input_columns, others in permutations(inputs, 2):
+        for first in input_columns:
+            counterparts = [other for other in others if first.column and other.column == first.column]
+            counterparts = counterparts or [other for other in others if other.kind == first.kind]
+            if not any(map(first.can_join, counterparts or others)):
+                for other in counterparts or others:
+                    yield first, other, bool(counterparts) and _should_share_pseudonym_key(first, other)
 
 
-def _should_share_pseudonym_key(one: MaskedColumn, other: MaskedColumn) -> bool:
+def _should_share_pseudonym_key(first: MaskedColumn, other: MaskedColumn) -> bool:
     """Whether two columns should have one key. Two owners may each have their own, and their tables can be pooled."""
-    is_shared = one.kind == other.kind == SHARED and one.purpose == other.purpose
-    return bool(one.column and other.column) and (one.writer == other.writer or is_shared)
+    is_shared = first.kind == other.kind == SHARED and first.purpose == other.purpose
+    return bool(first.column and other.column) and (first.writer == other.writer or is_shared)
 
 
 def find_pseudonym_key_mismatch(
@@ -167,31 +167,31 @@ def find_pseudonym_key_mismatch(
         is_step: a step may have to read tables of two purposes, or with an own and a shared key, without joining them.
     """
     warning = ""
-    for one, other, is_meant in _iter_unjoinable_pairs(replacements):
-        names = " and ".join(dict.fromkeys((one.via, other.via)))
-        if is_meant and not (is_step and (one.kind, one.purpose) != (other.kind, other.purpose)):
-            where = names if one.via != other.via else f"the rows of {names}"
+    for first, other, should_join in _iter_unjoinable_pairs(replacements):
+        names = " and ".join(dict.fromkeys((first.via, other.via)))
+        if should_join and not (is_step and (first.kind, first.purpose) != (other.kind, other.purpose)):
+            where = names if first.via != other.via else f"the rows of {names}"
             return (
                 f"{where} contain pseudonyms generated with different keys, so they cannot be joined. To fix"
-                f" this, {suggest_key_mismatch_fix(one, other)}"
+                f" this, {suggest_key_mismatch_fix(first, other)}"
             ), ""
         warning = warning or (
             f"{names} may contain pseudonyms generated with different keys, which would never match in"
-            f" a join. To join them, {suggest_key_mismatch_fix(one, other)}"
+            f" a join. To join them, {suggest_key_mismatch_fix(first, other)}"
         )
     return "", warning
 
 
-def suggest_key_mismatch_fix(one: MaskedColumn, other: MaskedColumn) -> str:
+def suggest_key_mismatch_fix(first: MaskedColumn, other: MaskedColumn) -> str:
     """Say how two columns get pseudonyms of one key."""
-    if one.writer != other.writer and (one.kind, other.kind) != (SHARED, SHARED):
+    if first.writer != other.writer and (first.kind, other.kind) != (SHARED, SHARED):
         assets = " and ".join(
-            side.format_assets_to_rematerialize() for side in (one, other) if side.kind != SHARED
+            side.format_assets_to_rematerialize() for side in (first, other) if side.kind != SHARED
         )
         return f"use `key=shared` in the rules, then rematerialize {assets}"
-    cures = dict.fromkeys(side.cure for side in (one, other) if side.cure)
+    fixes = dict.fromkeys(side.cure for side in (first, other) if side.cure)
     return (
-        "; ".join(cures)
-        or f"use the same `key=` in both rules, then rematerialize {one.format_assets_to_rematerialize()} or"
-        f" {other.format_assets_to_rematerialize()}"
+        "; ".join(fixes)
+        or f"use the same `key=` in both rules, then rematerialize {first.format_assets_to_rematerialize()}"
+        f" or {other.format_assets_to_rematerialize()}"
     )

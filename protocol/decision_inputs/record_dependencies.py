@@ -20,7 +20,7 @@ from comity.protocol.serialization.encoding import CanonicalStruct
 
 
 def collect_lineage(
-    actuations: Iterable[bytes], find: Callable[[bytes], R | None]
+    materialization_ids: Iterable[bytes], find: Callable[[bytes], R | None]
 ) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
     """The lineage of some actuations, by id, and the ids of its missing records."""
     records: dict[bytes, R | None] = {}
@@ -30,43 +30,48 @@ def collect_lineage(
             records[record_id] = find(record_id)
         return records[record_id]
 
-    for actuation_id in sorted(actuations):
-        actuation = find_cached(actuation_id)
-        if actuation is None or not isinstance(actuation.body, MaterializationRecord):
+    for materialization_id in sorted(materialization_ids):
+        materialization = find_cached(materialization_id)
+        if materialization is None or not isinstance(materialization.body, MaterializationRecord):
             continue
-        find_cached(actuation.body.start)
-        intent = find_cached(actuation.body.intent)
+        find_cached(materialization.body.start)
+        intent = find_cached(materialization.body.intent)
         if intent is not None and isinstance(intent.body, Intent) and intent.body.has_parents():
             # Versions of the same work, under the same permit.
-            for parent in set(actuation.body.inputs) - intent.body.collect_input_ids():
+            for parent in set(materialization.body.inputs) - intent.body.collect_input_ids():
                 find_cached(parent)
-        if actuation.body.permit in records:
+        if materialization.body.permit in records:
             continue
-        permit = find_cached(actuation.body.permit)
+        permit = find_cached(materialization.body.permit)
         if permit is not None and isinstance(permit.body, Permit):
             for vote in permit.body.votes:
                 find_cached(vote)
-    held = {i: record for i, record in records.items() if record is not None}
-    return held, tuple(sorted(records.keys() - held.keys()))
+    found = {i: record for i, record in records.items() if record is not None}
+    return found, tuple(sorted(records.keys() - found.keys()))
 
 
 def collect_request_dependencies(
-    ask: VoteRequest, intent: DecodedRecord[CanonicalStruct] | None, find: Callable[[bytes], R | None]
+    vote_request: VoteRequest,
+    intent: DecodedRecord[CanonicalStruct] | None,
+    find: Callable[[bytes], R | None],
 ) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
     """The records that an ask relies on, by id, and the ids of those that are missing. Lineage needs its `intent`."""
-    named = {i: find(i) for i in ask.relied}
-    held = {i: record for i, record in named.items() if record is not None}
-    missing = named.keys() - held.keys()
-    chains = {
-        i: find(i) for record in held.values() if isinstance(record.body, Voucher) for i in record.body.epochs
+    listed = {i: find(i) for i in vote_request.relied}
+    found = {i: record for i, record in listed.items() if record is not None}
+    missing = listed.keys() - found.keys()
+    epoch_records = {
+        i: find(i)
+        for record in found.values()
+        if isinstance(record.body, Voucher)
+        for i in record.body.epochs
     }
-    held |= {i: record for i, record in chains.items() if record is not None}
-    missing |= chains.keys() - held.keys()
-    if ask.lineage and intent is not None and isinstance(intent.body, Intent):
-        lineage, lacking = collect_lineage(intent.body.collect_input_ids(), find)
-        held |= lineage
-        missing |= set(lacking)
-    return held, tuple(sorted(missing))
+    found |= {i: record for i, record in epoch_records.items() if record is not None}
+    missing |= epoch_records.keys() - found.keys()
+    if vote_request.lineage and intent is not None and isinstance(intent.body, Intent):
+        lineage, missing_ids = collect_lineage(intent.body.collect_input_ids(), find)
+        found |= lineage
+        missing |= set(missing_ids)
+    return found, tuple(sorted(missing))
 
 
 def list_direct_dependencies(record: DecodedRecord[CanonicalStruct]) -> tuple[bytes, ...]:
@@ -74,21 +79,21 @@ def list_direct_dependencies(record: DecodedRecord[CanonicalStruct]) -> tuple[by
 
     An intent does not depend on its inputs, because the ask names the records that it relies on. An ask also depends on
     the credentials of the intents among these records, and on lineage that it does not name.
-    Only `with_dependencies` finds both.
+    Only `collect_with_dependencies` finds both.
 
     Every bundle depends on the epoch's taxonomy and policies, so they are not listed here.
     """
     body = record.body
-    wanted: set[bytes] = set()
+    dependency_ids: set[bytes] = set()
     if record.authority is not None:
-        wanted.add(record.authority)
+        dependency_ids.add(record.authority)
     for name in record.record.kind.depends_on:
         value: bytes | tuple[bytes, ...] | None = getattr(body, name)
-        wanted.update(value if isinstance(value, tuple) else () if value is None else (value,))
+        dependency_ids.update(value if isinstance(value, tuple) else () if value is None else (value,))
     if isinstance(body, MisbehaviorProof):
         authorities = (signed.header.authority for signed in decode_proof_records(body))
-        wanted.update(authority for authority in authorities if authority is not None)
-    return tuple(sorted(wanted - {record.id}))
+        dependency_ids.update(authority for authority in authorities if authority is not None)
+    return tuple(sorted(dependency_ids - {record.id}))
 
 
 def list_intent_credentials(records: Iterable[DecodedRecord[CanonicalStruct]]) -> tuple[bytes, ...]:
@@ -103,16 +108,22 @@ def iter_transitive_dependencies(
     queue = sorted(set(targets))
     seen = set(queue)
     while queue:
-        wanted = queue.pop()
-        record = find(wanted)
-        yield wanted, record
+        record_id = queue.pop()
+        record = find(record_id)
+        yield record_id, record
         if record is None:
             continue
-        named = list_direct_dependencies(record)
+        dependency_ids = list_direct_dependencies(record)
         if isinstance(record.body, VoteRequest):
-            relied, lacking = collect_request_dependencies(record.body, find(record.body.intent), find)
-            named += (*relied, *lacking, *list_intent_credentials(relied.values()))
-        for dependency in named:
+            request_records, missing_ids = collect_request_dependencies(
+                record.body, find(record.body.intent), find
+            )
+            dependency_ids += (
+                *request_records,
+                *missing_ids,
+                *list_intent_credentials(request_records.values()),
+            )
+        for dependency in dependency_ids:
             if dependency not in seen:
                 seen.add(dependency)
                 queue.append(dependency)
@@ -122,6 +133,6 @@ def collect_with_dependencies(
     targets: Iterable[bytes], find: Callable[[bytes], R | None]
 ) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
     """Everything that the targets depend on, and the ids that could not be found."""
-    wanted = dict(iter_transitive_dependencies(targets, find))
-    held = {record_id: record for record_id, record in wanted.items() if record is not None}
-    return held, tuple(sorted(wanted.keys() - held.keys()))
+    records = dict(iter_transitive_dependencies(targets, find))
+    found = {record_id: record for record_id, record in records.items() if record is not None}
+    return found, tuple(sorted(records.keys() - found.keys()))

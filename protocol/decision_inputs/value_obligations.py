@@ -26,9 +26,9 @@ FIXED, PSEUDONYM, COARSER = "fixed", "pseudonym", "coarser"
 REPLACEMENTS: Final = (FIXED, PSEUDONYM, COARSER)
 """From the strictest on."""
 WITHOUT_LISTED, ONLY_LISTED, WITHOUT_FLAGGED = "without_listed", "only_listed", "without_flagged"
-LISTS: Final = (WITHOUT_LISTED, ONLY_LISTED)
-CONDITIONS: Final = (*LISTS, WITHOUT_FLAGGED)
-VALUE_OBLIGATIONS: Final = (*REPLACEMENTS, *CONDITIONS)
+LIST_FILTERS: Final = (WITHOUT_LISTED, ONLY_LISTED)
+ROW_FILTERS: Final = (*LIST_FILTERS, WITHOUT_FLAGGED)
+VALUE_OBLIGATIONS: Final = (*REPLACEMENTS, *ROW_FILTERS)
 OWN, SHARED = "own", "shared"
 PERIOD: Final = "within_days"
 """The parameter of a list: the days after which a change that excludes somebody puts earlier versions out of date."""
@@ -42,7 +42,7 @@ EXAMPLES: Final = {
     ONLY_LISTED: "only_listed(column=patient_id, list=consents), optionally with within_days=30",
     WITHOUT_FLAGGED: "without_flagged(class=opt_out)",
 }
-_NAMING: Final = ("column", "columns", "class")
+_COLUMN_PARAMETERS: Final = ("column", "columns", "class")
 CLASS_KEYS: Final = "_keys"
 """The parameter in which a node tells its step the keys of a class's columns, in hex, and after a blank
 the asset. No rule or record can have it."""
@@ -60,8 +60,8 @@ class ColumnObligation:
 
     code: str
     column: str
-    how: str = ""
-    amount: Parameter = ""
+    option: str = ""
+    value: Parameter = ""
 
 
 def parse_obligation_option(code: str, parameters: Parameters) -> tuple[str, Parameter]:
@@ -70,11 +70,13 @@ def parse_obligation_option(code: str, parameters: Parameters) -> tuple[str, Par
     Raises:
         DecodeError: the parameters are not those of this obligation.
     """
-    naming = [parameters[name] for name in _NAMING if name in parameters]
-    others = [(name, value) for name, value in parameters.items() if name not in (*_NAMING, CLASS_KEYS)]
+    selectors = [parameters[name] for name in _COLUMN_PARAMETERS if name in parameters]
+    others = [
+        (name, value) for name, value in parameters.items() if name not in (*_COLUMN_PARAMETERS, CLASS_KEYS)
+    ]
     if get_grace_period_days(code, parameters) is not None:
         others = [pair for pair in others if pair[0] != PERIOD]
-    if len(naming) == 1 and isinstance(naming[0], str) and all(naming[0].split("|")):
+    if len(selectors) == 1 and isinstance(selectors[0], str) and all(selectors[0].split("|")):
         match code, others:
             case "pseudonym", []:
                 return "key", OWN
@@ -89,7 +91,7 @@ def parse_obligation_option(code: str, parameters: Parameters) -> tuple[str, Par
                 return others[0]
             case "fixed", [("text", text)]:
                 return "value", _unescape_mask_text(str(text))
-            case "coarser", [(("first" | "step"), int(amount))] if amount >= 1:
+            case "coarser", [(("first" | "step"), int(option_value))] if option_value >= 1:
                 return others[0]
             case _:
                 pass
@@ -125,14 +127,14 @@ def _unescape_mask_text(escaped: str) -> str:
 def get_grace_period_days(code: str, parameters: Parameters) -> int | None:
     """The period of an obligation with a list, in days; None if it names no valid one."""
     days = parameters.get(PERIOD)
-    return days if code in LISTS and isinstance(days, int) and 0 <= days <= PERIOD_DAYS_MAX else None
+    return days if code in LIST_FILTERS and isinstance(days, int) and 0 <= days <= PERIOD_DAYS_MAX else None
 
 
 def add_class_keys_to_obligation(
-    obligation: Obligation, classed: Iterable[ClassifiedColumns], asset: str
+    obligation: Obligation, classified: Iterable[ClassifiedColumns], asset: str
 ) -> Obligation:
     """An obligation for a class with `CLASS_KEYS`, if the state of its claim has the key of each such column."""
-    entries = [entry for entry in classed if entry.column_class == obligation.parameters.get("class")]
+    entries = [entry for entry in classified if entry.column_class == obligation.parameters.get("class")]
     if obligation.code not in VALUE_OBLIGATIONS or not entries:
         return obligation
     if any(entry.every or entry.listing for entry in entries):
@@ -150,13 +152,15 @@ def resolve_obligation_columns(parameters: Parameters, names: Collection[str] = 
         return [name for name in names if name not in others]
     if "column" in parameters:
         return [str(parameters["column"])]
-    named = str(parameters.get("columns", ""))
-    return [unescape_column_name(column) for column in named.split("|") if column]
+    column_list = str(parameters.get("columns", ""))
+    return [unescape_column_name(column) for column in column_list.split("|") if column]
 
 
 def expand_class_to_columns(parameters: Parameters, columns: Iterable[str]) -> Iterator[dict[str, Parameter]]:
     """The parameters of as few obligations as possible that name these columns in place of a class."""
-    others = {name: value for name, value in parameters.items() if name not in (*_NAMING, CLASS_KEYS)}
+    others = {
+        name: value for name, value in parameters.items() if name not in (*_COLUMN_PARAMETERS, CLASS_KEYS)
+    }
     lists = [""]
     for name in (escape_column_for_rule(column).replace("|", "_x007C_") for column in columns):
         if len(name) > NAME_BYTES_MAX:
@@ -170,7 +174,7 @@ def expand_class_to_columns(parameters: Parameters, columns: Iterable[str]) -> I
 
 
 def build_column_obligations(
-    terms: Iterable[tuple[str, Parameters]], names: Collection[str] = ()
+    obligations: Iterable[tuple[str, Parameters]], names: Collection[str] = ()
 ) -> list[ColumnObligation]:
     """The conditions among some obligations, and then one replacement for each column. Letter case does not count.
 
@@ -180,10 +184,10 @@ def build_column_obligations(
     Raises:
         DecodeError: one has other parameters or a class without keys, or two replacements exclude each other.
     """
-    conditions: dict[ColumnObligation, None] = {}
+    row_filters: dict[ColumnObligation, None] = {}
     replacements: dict[str, list[ColumnObligation]] = {}
-    for code, parameters in (term for term in terms if term[0] in VALUE_OBLIGATIONS):
-        how, amount = parse_obligation_option(code, parameters)
+    for code, parameters in (obligation for obligation in obligations if obligation[0] in VALUE_OBLIGATIONS):
+        option, option_value = parse_obligation_option(code, parameters)
         if "class" in parameters and CLASS_KEYS not in parameters:
             raise DecodeError(
                 f"{code} applies to the class {parameters['class']}, but the columns with that class are"
@@ -191,61 +195,68 @@ def build_column_obligations(
                 " class to at least one. If the coalition uses a protocol edition older than the third,"
                 " also run `comity coalition upgrade`"
             )
-        for change in (
-            ColumnObligation(code, column, how, amount)
+        for column_obligation in (
+            ColumnObligation(code, column, option, option_value)
             for column in resolve_obligation_columns(parameters, names)
         ):
-            if code in CONDITIONS:
-                conditions[change] = None
+            if code in ROW_FILTERS:
+                row_filters[column_obligation] = None
             else:
-                replacements.setdefault(change.column.casefold(), []).append(change)
-    return [*conditions, *map(_merge_to_strictest, replacements.values())]
+                replacements.setdefault(column_obligation.column.casefold(), []).append(column_obligation)
+    return [*row_filters, *map(_merge_to_strictest, replacements.values())]
 
 
-def _merge_to_strictest(changes: list[ColumnObligation]) -> ColumnObligation:
+def _merge_to_strictest(column_obligations: list[ColumnObligation]) -> ColumnObligation:
     """The one replacement that meets all rules for a column: `fixed` before `pseudonym` before `coarser`.
 
     Different fixed values empty the column. Coarser values take the year, the shortest prefix, or the least common
     multiple of the steps. Different keys, or different ways to coarsen, raise `DecodeError`.
     """
-    code = min((change.code for change in changes), key=REPLACEMENTS.index)
-    first, *others = (change for change in changes if change.code == code)
-    if all((change.how, change.amount) == (first.how, first.amount) for change in others):
+    code = min((column_obligation.code for column_obligation in column_obligations), key=REPLACEMENTS.index)
+    first, *others = (
+        column_obligation for column_obligation in column_obligations if column_obligation.code == code
+    )
+    if all(
+        (column_obligation.option, column_obligation.value) == (first.option, first.value)
+        for column_obligation in others
+    ):
         return first
     if code == FIXED:
         return ColumnObligation(FIXED, first.column)
-    if code == PSEUDONYM or any(change.how != first.how for change in others):
+    if code == PSEUDONYM or any(column_obligation.option != first.option for column_obligation in others):
         raise DecodeError(f"two rules require incompatible {code} settings for the column {first.column!r}")
-    if first.how == "to":
-        return replace(first, amount="year")
-    numbers = [int(change.amount) for change in (first, *others)]
-    return replace(first, amount=min(numbers) if first.how == "first" else math.lcm(*numbers))
+    if first.option == "to":
+        return replace(first, value="year")
+    numbers = [int(column_obligation.value) for column_obligation in (first, *others)]
+    return replace(first, value=min(numbers) if first.option == "first" else math.lcm(*numbers))
 
 
 def describe_value_obligation(code: str, parameters: Parameters) -> str:
     """An obligation as a sentence; empty if it has other parameters."""
     try:
-        how, amount = parse_obligation_option(code, parameters)
+        option, option_value = parse_obligation_option(code, parameters)
     except DecodeError:
         return ""
-    named = (
+    column_list = (
         ", ".join(resolve_obligation_columns(parameters)) or f"columns with the class {parameters['class']}"
     )
     days = get_grace_period_days(code, parameters)
     plural = "" if days == 1 else "s"
     period = "" if days is None else f", with withdrawals taking effect within {days} day{plural}"
-    key = ", using the shared key" if amount == SHARED else ""
+    key = ", using the shared key" if option_value == SHARED else ""
     return {
-        FIXED: f"replace {named} with {amount}" if how else f"clear all values in {named}",
-        PSEUDONYM: f"replace {named} with a purpose-specific pseudonym{key}",
+        FIXED: f"replace {column_list} with {option_value}"
+        if option
+        else f"clear all values in {column_list}",
+        PSEUDONYM: f"replace {column_list} with a purpose-specific pseudonym{key}",
         COARSER: {
-            "to": f"generalize {named} to the {amount}",
-            "first": f"truncate {named} to {amount} character{'' if amount == 1 else 's'}",
-            "step": f"round {named} down to a multiple of {amount}",
-        }.get(how, ""),
+            "to": f"generalize {column_list} to the {option_value}",
+            "first": f"truncate {column_list} to {option_value} character{'' if option_value == 1 else 's'}",
+            "step": f"round {column_list} down to a multiple of {option_value}",
+        }.get(option, ""),
         WITHOUT_LISTED: (
-            f"drop rows where the value in {named} is missing or appears in the list {amount}{period}"
+            f"drop rows where the value in {column_list} is missing or appears in the list {option_value}{period}"
         ),
-        ONLY_LISTED: f"drop rows where the value in {named} does not appear in the list {amount}{period}",
-        WITHOUT_FLAGGED: f"drop rows that are flagged in {named}",
+        ONLY_LISTED: f"drop rows where the value in {column_list} does not appear in the list {option_value}{period}",
+        WITHOUT_FLAGGED: f"drop rows that are flagged in {column_list}",
     }[code]

@@ -15,7 +15,7 @@ from typing import Annotated, Final, TypeAlias
 import msgspec
 
 from comity.protocol.decision_inputs.governance_state import GovernanceState
-from comity.protocol.limits import EPOCHS_MAX, MEMBERS_MAX, ONWARD_MAX, VOUCHED_MAX
+from comity.protocol.limits import EPOCHS_MAX, MEMBERS_MAX, ONWARD_CROSSINGS_MAX, VOUCHER_VERSIONS_MAX
 from comity.protocol.serialization.encoding import CanonicalStruct, encode
 from comity.protocol.serialization.identifiers import (
     AssetId,
@@ -36,7 +36,7 @@ VOUCHER: Final = "voucher"
 
 _EmbeddedRecord: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=32_768)]
 """An observation, a node certificate or a commit as it travels, with keys of the largest suite foreseen."""
-_STAND_IN: Final = re.compile(r"(?:[a-z0-9-]+\.)?([0-9a-f]{16})\.invalid")
+_PLACEHOLDER_OWNER: Final = re.compile(r"(?:[a-z0-9-]+\.)?([0-9a-f]{16})\.invalid")
 
 
 class Destination(CanonicalStruct, frozen=True, order=True):
@@ -50,7 +50,7 @@ class Destination(CanonicalStruct, frozen=True, order=True):
 class VoucherCandidate(CanonicalStruct, frozen=True):
     """A crossing as the recognised coalition sees it: its versions, their state, and the output above."""
 
-    versions: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=VOUCHED_MAX)]
+    versions: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=VOUCHER_VERSIONS_MAX)]
     state: GovernanceState
     asset: AssetId
     purpose: Code
@@ -72,9 +72,9 @@ class VoucherStatement(CanonicalStruct, frozen=True):
     epoch: Digest
     to: Digest
     carrier: MemberId
-    entries: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=VOUCHED_MAX)]
+    entries: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=VOUCHER_VERSIONS_MAX)]
     not_after: Timestamp
-    onward: Annotated[tuple[Destination, ...], msgspec.Meta(max_length=ONWARD_MAX)] = ()
+    onward: Annotated[tuple[Destination, ...], msgspec.Meta(max_length=ONWARD_CROSSINGS_MAX)] = ()
 
     def compute_digest(self) -> bytes:
         """The subject of the members' observations."""
@@ -134,5 +134,5 @@ def build_placeholder_owner(coalition: bytes, name: str) -> str:
 
 def is_placeholder_owner(owner: str, coalition: bytes | None = None) -> bool:
     """Whether an owner is the stand-in of a coalition, or of any."""
-    match = _STAND_IN.fullmatch(owner)
+    match = _PLACEHOLDER_OWNER.fullmatch(owner)
     return match is not None and (coalition is None or coalition.hex().startswith(match[1]))

@@ -64,32 +64,39 @@ class Bundle:
 
 def decode_bundle(data: bytes) -> Bundle:
     """Raises: DecodeError: malformed, not canonical, over a limit, or records or targets out of order."""
-    form = decode(data, SerializedBundle, BUNDLE_BYTES_MAX, BUNDLE_RECORDS_MAX)
-    epochs = tuple(_decode_bundle_record(item, "epoch", index) for index, item in enumerate(form.epochs))
-    records = tuple(_decode_bundle_record(item, "record", index) for index, item in enumerate(form.records))
+    serialized = decode(data, SerializedBundle, BUNDLE_BYTES_MAX, BUNDLE_RECORDS_MAX)
+    epochs = tuple(
+        _decode_bundle_record(item, "epoch", index) for index, item in enumerate(serialized.epochs)
+    )
+    records = tuple(
+        _decode_bundle_record(item, "record", index) for index, item in enumerate(serialized.records)
+    )
     ids = [record.id for record in records]
     if ids != sorted(set(ids)):
         raise DecodeError("records must be sorted by ID without duplicates")
-    if list(form.targets) != sorted(set(form.targets)):
+    if list(serialized.targets) != sorted(set(serialized.targets)):
         raise DecodeError("targets must be sorted by ID without duplicates")
     if any(record.header.kind != "epoch" for record in epochs):
         raise DecodeError("the list of epochs contains a record that is not an epoch")
     if any(record.header.kind == "epoch" for record in records):
         raise DecodeError("the list of records contains an epoch")
-    return Bundle(form.coalition, form.targets, epochs, records)
+    return Bundle(serialized.coalition, serialized.targets, epochs, records)
 
 
-def _decode_bundle_record(data: bytes, what: str, index: int) -> SignedRecord:
+def _decode_bundle_record(data: bytes, label: str, index: int) -> SignedRecord:
     try:
         return decode_record(data)
     except DecodeError as exc:
-        raise DecodeError(f"{what} {index}: {exc}") from exc
+        raise DecodeError(f"{label} {index}: {exc}") from exc
 
 
 def collect_taxonomy_and_policy_digests(
-    epochs: Mapping[bytes, Epoch], used: Iterable[bytes]
+    epochs: Mapping[bytes, Epoch], used_epoch_ids: Iterable[bytes]
 ) -> frozenset[tuple[str, bytes]]:
     """Kind and body digest of the taxonomy and policies of the epochs that votes were cast under."""
     return frozenset(
-        body for epoch in used if epoch in epochs for body in epochs[epoch].list_taxonomy_and_policies()
+        body
+        for epoch in used_epoch_ids
+        if epoch in epochs
+        for body in epochs[epoch].list_taxonomy_and_policies()
     )

@@ -1,6 +1,6 @@
 """The request for a range of shared files, and its answer. They travel on a stream of their own.
 
-An answer is the length of a `FileRange` in four bytes, that form, and then the bytes. So no node has to copy them.
+An answer is the length of a `FileRangeHeader` in four bytes, that form, and then the bytes. So no node has to copy them.
 
 Spec: docs/spec/sharing.md.
 """
@@ -13,12 +13,12 @@ import msgspec
 
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import ProblemFrame, RecordBytes
-from comity.protocol.limits import ASK_RECORDS_MAX, FILE_RANGE_BYTES, KEYS_MAX
+from comity.protocol.limits import FILE_RANGE_BYTES, KEYS_MAX, VOTE_REQUEST_RECORDS_MAX
 from comity.protocol.serialization.encoding import CanonicalStruct, decode, encode
 from comity.protocol.serialization.identifiers import Digest, Natural
 
 _LENGTH_BYTES: Final = 4
-_FORM_BYTES_MAX: Final = 16 * KEYS_MAX
+_HEADER_BYTES_MAX: Final = 16 * KEYS_MAX
 
 
 class FileRangeRequest(CanonicalStruct, frozen=True):
@@ -32,7 +32,7 @@ class FileRangeRequest(CanonicalStruct, frozen=True):
     permit: Digest
     versions: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=KEYS_MAX)]
     offset: Natural = 0
-    records: Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=ASK_RECORDS_MAX)] = ()
+    records: Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=VOTE_REQUEST_RECORDS_MAX)] = ()
 
 
 class FileRangeHeader(CanonicalStruct, frozen=True):
@@ -46,29 +46,29 @@ class FileRangeHeader(CanonicalStruct, frozen=True):
 
     def to_prefixed_bytes(self) -> bytes:
         """The first bytes of the answer."""
-        form = encode(self)
-        return len(form).to_bytes(_LENGTH_BYTES) + form
+        header = encode(self)
+        return len(header).to_bytes(_LENGTH_BYTES) + header
 
     def compute_payload_length(self, offset: int) -> int:
         """The number of bytes that follow the heading."""
         return min(FILE_RANGE_BYTES, sum(self.sizes) - offset) if self.sizes else 0
 
 
-def parse_file_range_response(answer: bytes, offset: int) -> tuple[FileRangeHeader, memoryview]:
+def parse_file_range_response(response: bytes, offset: int) -> tuple[FileRangeHeader, memoryview]:
     """The form and the bytes of the answer to a request with this offset.
 
     Raises:
         DecodeError: the answer is malformed, or has more or fewer bytes than its form says.
     """
-    end = _LENGTH_BYTES + int.from_bytes(answer[:_LENGTH_BYTES])
-    form = decode(answer[_LENGTH_BYTES:end], FileRangeHeader, _FORM_BYTES_MAX)
-    data = memoryview(answer)[end:]
-    if bool(form.sizes) == (form.problem is not None):
+    end = _LENGTH_BYTES + int.from_bytes(response[:_LENGTH_BYTES])
+    header = decode(response[_LENGTH_BYTES:end], FileRangeHeader, _HEADER_BYTES_MAX)
+    data = memoryview(response)[end:]
+    if bool(header.sizes) == (header.problem is not None):
         raise DecodeError("a response must contain either files or an error")
-    if len(data) != form.compute_payload_length(offset):
+    if len(data) != header.compute_payload_length(offset):
         raise DecodeError(
-            f"the response declares {form.compute_payload_length(offset)} bytes of file data but contains {len(data)}"
+            f"the response declares {header.compute_payload_length(offset)} bytes of file data but contains {len(data)}"
         )
-    if len(form.sizes) > 1 and sum(form.sizes) - offset > FILE_RANGE_BYTES:
+    if len(header.sizes) > 1 and sum(header.sizes) - offset > FILE_RANGE_BYTES:
         raise DecodeError("a response with multiple files must not contain a partial file")
-    return form, data
+    return header, data

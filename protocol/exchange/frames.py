@@ -17,22 +17,22 @@ from comity.protocol.decision_inputs.vouchers import VoucherCandidate, VoucherSt
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.partitioning import Partitioning
 from comity.protocol.limits import (
-    ASK_RECORDS_MAX,
     CHAIN_MAX,
+    DEPENDENCY_RECORDS_MAX,
     FETCH_IDS_MAX,
     FRAME_BYTES_MAX,
     KEYS_MAX,
-    LACKED_IDS_MAX,
     MEMBERS_MAX,
+    MISSING_IDS_MAX,
     NOTE_BYTES_MAX,
     NOTES_MAX,
     PAGE_EPOCHS_MAX,
     PAGE_RECORDS_MAX,
     RECORD_BYTES_MAX,
-    RELIED_MAX,
+    REPORTED_VOTES_MAX,
     SHARED_SLOTS_MAX,
-    VOTED_MAX,
-    VOUCHED_MAX,
+    VOTE_REQUEST_RECORDS_MAX,
+    VOUCHER_VERSIONS_MAX,
 )
 from comity.protocol.pooling.files import AggregatesFile
 from comity.protocol.serialization.encoding import CanonicalStruct, decode_value, encode
@@ -47,7 +47,7 @@ from comity.protocol.serialization.identifiers import (
 )
 
 RecordBytes: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=RECORD_BYTES_MAX)]
-_Records: TypeAlias = Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=RELIED_MAX * 2)]
+_Records: TypeAlias = Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=DEPENDENCY_RECORDS_MAX * 2)]
 _Ids: TypeAlias = Annotated[tuple[Digest, ...], msgspec.Meta(max_length=FETCH_IDS_MAX)]
 _Text: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=NOTE_BYTES_MAX)]
 _Notes: TypeAlias = Annotated[tuple[_Text, ...], msgspec.Meta(max_length=NOTES_MAX)]
@@ -62,7 +62,7 @@ class VoteRequestFrame(CanonicalStruct, frozen=True, tag="ask", tag_field="frame
     """Please vote on this ask. `records` are those that the ask names and that other nodes may lack."""
 
     ask: RecordBytes
-    records: Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=ASK_RECORDS_MAX)] = ()
+    records: Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=VOTE_REQUEST_RECORDS_MAX)] = ()
 
 
 class VoteFrame(CanonicalStruct, frozen=True, tag="vote", tag_field="frame"):
@@ -76,7 +76,7 @@ class DeclineFrame(CanonicalStruct, frozen=True, tag="decline", tag_field="frame
 
     code: Code
     detail: Detail = ""
-    missing: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=LACKED_IDS_MAX)] = ()
+    missing: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=MISSING_IDS_MAX)] = ()
 
 
 class FetchFrame(CanonicalStruct, frozen=True, tag="fetch", tag_field="frame"):
@@ -170,7 +170,7 @@ class VoteHistoryRequestFrame(CanonicalStruct, frozen=True, tag="ask_votes", tag
 class VoteHistoryFrame(CanonicalStruct, frozen=True, tag="votes", tag_field="frame"):
     """The intent of each vote. `more` is the request for the votes before these, if there may be some."""
 
-    intents: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=VOTED_MAX)] = ()
+    intents: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=REPORTED_VOTES_MAX)] = ()
     more: HistoryCursor | None = None
 
 
@@ -217,7 +217,7 @@ class KeysRequestFrame(CanonicalStruct, frozen=True, tag="ask_keys", tag_field="
     recipient: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
     signature: _Signature
     attested: _Signature = b""
-    records: Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=ASK_RECORDS_MAX)] = ()
+    records: Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=VOTE_REQUEST_RECORDS_MAX)] = ()
     same_bytes: bool = False
 
 
@@ -234,8 +234,8 @@ class VoucherRequestFrame(CanonicalStruct, frozen=True, tag="ask_voucher", tag_f
     """
 
     statement: VoucherStatement
-    crossings: Annotated[tuple[VoucherCandidate, ...], msgspec.Meta(max_length=VOUCHED_MAX)]
-    records: Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=ASK_RECORDS_MAX)] = ()
+    crossings: Annotated[tuple[VoucherCandidate, ...], msgspec.Meta(max_length=VOUCHER_VERSIONS_MAX)]
+    records: Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=VOTE_REQUEST_RECORDS_MAX)] = ()
 
 
 class SiteQueryFrame(CanonicalStruct, frozen=True, tag="ask_answer", tag_field="frame"):

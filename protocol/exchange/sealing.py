@@ -1,6 +1,6 @@
 """Sealed versions: the frame of their files, their keys, and the bytes that are signed to get a key.
 
-    heading     `MAGIC`, two bytes with the length of a `Heading`, and the `Heading`: the context of the encryption
+    heading     `MAGIC`, two bytes with the length of a `SealedFileHeader`, and the `SealedFileHeader`: the context of the encryption
     ciphertext  Cobblestone-256 of C2SP: the plaintext, and then the salt of its digest if it has one
     ending      the digest and the size of the plaintext, so that a store tells its versions apart without a key
 
@@ -22,13 +22,13 @@ from comity.protocol.serialization.identifiers import AssetId, ShortText, sha256
 
 MAGIC: Final = b"comity sealed 1\n"
 SECRET_ID_BYTES: Final = 8
-HEADING_BYTES_MAX: Final = 4_096
+SEALED_HEADER_BYTES_MAX: Final = 4_096
 """An asset's id and a partition take a fraction of it."""
-ENDING: Final = struct.Struct(">32sQ")
+SEALED_FOOTER: Final = struct.Struct(">32sQ")
 CONTENT_SALT_BYTES: Final = 32
 """As long as a digest, so that nobody can try all salts."""
 _LENGTH: Final = struct.Struct(">H")
-_BEFORE: Final = len(MAGIC) + _LENGTH.size
+_PREFIX_BYTES: Final = len(MAGIC) + _LENGTH.size
 
 
 class SealedFileHeader(CanonicalStruct, frozen=True):
@@ -52,17 +52,19 @@ class SealedFileHeader(CanonicalStruct, frozen=True):
         return hmac.digest(secret, self.to_bytes(), "sha256")
 
 
-def parse_sealed_header(first: bytes) -> SealedFileHeader:
+def parse_sealed_header(file_start: bytes) -> SealedFileHeader:
     """The heading in the first bytes of a sealed file.
 
     Raises:
-        DecodeError: they do not begin with a heading as `Heading.written` makes it.
+        DecodeError: they do not begin with a heading as `SealedFileHeader.to_bytes` makes it.
     """
-    length = int.from_bytes(first[len(MAGIC) : _BEFORE])
-    heading = decode(first[_BEFORE : _BEFORE + length], SealedFileHeader, HEADING_BYTES_MAX)
-    if not first.startswith(heading.to_bytes()):
+    length = int.from_bytes(file_start[len(MAGIC) : _PREFIX_BYTES])
+    header = decode(
+        file_start[_PREFIX_BYTES : _PREFIX_BYTES + length], SealedFileHeader, SEALED_HEADER_BYTES_MAX
+    )
+    if not file_start.startswith(header.to_bytes()):
         raise DecodeError("invalid sealed file header")
-    return heading
+    return header
 
 
 def compute_secret_id(secret: bytes) -> bytes:

@@ -10,8 +10,8 @@ from comity.protocol.errors import ComityError
 from comity.protocol.pooling.terms import ColumnType, MinGroupSize
 
 GROUPS_MAX: Final = 10_000
-ANSWER_BYTES_MAX: Final = 1_048_576
-PADDED_SIZE: Final = ANSWER_BYTES_MAX
+SITE_RESPONSE_BYTES_MAX: Final = 1_048_576
+PADDED_SIZE: Final = SITE_RESPONSE_BYTES_MAX
 """The size in the records of answers, their extracts and pooled figures. The true size would show the groups."""
 
 Number: TypeAlias = Annotated[
@@ -146,8 +146,8 @@ class SiteResponse(PoolingStruct, frozen=True):
     parts: tuple[Annotated[tuple[AggregateRow, ...], msgspec.Meta(max_length=GROUPS_MAX)], ...] = ()
     one_row_each: bool = False
 
-    def get_part_response(self, place: int) -> SiteResponse:
+    def get_part_response(self, index: int) -> SiteResponse:
         """The answer to one part of the plan."""
         return SiteResponse(
-            self.plan.parts[place], self.least_group, self.parts[place], one_row_each=self.one_row_each
+            self.plan.parts[index], self.least_group, self.parts[index], one_row_each=self.one_row_each
         )

@@ -32,7 +32,7 @@ from comity.protocol.serialization.toml_values import format_utc_timestamp
 WITHHELD: Final = "withheld"
 NO_VALUE: Final = "(missing)"
 QUANTILES_NOTE: Final = "A median or quantile is reported as the range of the bins that contain it."
-_SHORT: Final = 12
+_FULL_FLOAT_CHARS_MAX: Final = 12
 """Characters of a float that is shown with all its digits."""
 _CHARACTERISTIC: Final = "characteristic"
 _BINS: Final = "bins of {}"
@@ -52,9 +52,9 @@ _LABELS: Final = {
     "mean": "{0}, mean (SD)",
     "median": "{0}, median [quartiles]",
 }
-_IN_LINES: Final = ("mean of {}", "stddev of {}", "median of {}")
+_TABLE_ONE_HEADINGS: Final = ("mean of {}", "stddev of {}", "median of {}")
 """The figures that the lines of a Table 1 already show."""
-_CAUSES: Final = {
+_CAUSE_MESSAGES: Final = {
     "threshold": "they are based on too few people. Query larger groups, and check your filter for typos.",
     "values": (
         "two people dominate the values, nearly all values are equal, a code is rare, or sums of related"
@@ -102,23 +102,23 @@ _TableOneRow: TypeAlias = tuple[str, list[tuple[DisplayCell, str]], bool]
 """A label, each group's cell with the sites that it rests on, and whether the row is exact."""
 
 
-def build_display_table(terms: TableTerms, pooled: PooledResult, *, in_full: bool = True) -> DisplayTable:
+def build_display_table(terms: TableTerms, pooled: PooledResult, *, detailed: bool = True) -> DisplayTable:
     """The figures of a plan and of its parts. Unless `in_full`, bins and the sums behind a Table 1 are left out.
 
     Raises:
         DecodeError: no question has such a plan, or the counts of a Table 1 contradict each other.
     """
     if pooled.plan.describes:
-        return format_table_one(terms, pooled, TableOne(terms, pooled), in_full=in_full)
-    plan, asked = pooled.plan, len(pooled.sites) + len(pooled.missing)
+        return format_table_one(terms, pooled, TableOne(terms, pooled), detailed=detailed)
+    plan, site_count = pooled.plan, len(pooled.sites) + len(pooled.missing)
     headings = [
         key.name if key else group.sql
         for key, group in zip(find_group_key_columns(terms, plan), plan.groups, strict=True)
     ]
     headings += (
-        form.format(figure.column)
-        for figure in plan.figures
-        for form in _get_heading_templates(figure, in_full)
+        template.format(aggregate.column)
+        for aggregate in plan.figures
+        for template in _get_heading_templates(aggregate, detailed)
     )
     rows: list[tuple[DisplayCell, ...]] = []
     for part in (pooled, *pooled.parts):
@@ -132,20 +132,24 @@ def build_display_table(terms: TableTerms, pooled: PooledResult, *, in_full: boo
                 "a part of the query plan is not a subtotal of the plan's aggregates; it uses a grouping"
                 " key or an aggregate that the main query does not"
             )
-        columns = [terms.find_column(figure.column) for figure in part.plan.figures]
+        columns = [terms.find_column(aggregate.column) for aggregate in part.plan.figures]
         for row in part.rows:
             values = dict(zip(part.plan.groups, map(format_group_value, row.group), strict=True))
-            given = dict(zip(part.plan.figures, zip(columns, row.cells, strict=True), strict=True))
+            pooled_cells = dict(zip(part.plan.figures, zip(columns, row.cells, strict=True), strict=True))
             cells = [DisplayCell(values.get(group, "(all)")) for group in plan.groups]
-            for figure in plan.figures:
-                width = len(_get_heading_templates(figure, in_full))
+            for aggregate in plan.figures:
+                width = len(_get_heading_templates(aggregate, detailed))
                 cells += (
-                    _format_cells_with_coverage(figure, *given[figure], asked)[:width]
-                    if figure in given
+                    _format_cells_with_coverage(aggregate, *pooled_cells[aggregate], site_count)[:width]
+                    if aggregate in pooled_cells
                     else [DisplayCell("")] * width
                 )
-            sites = f"{min(len(cell.sites) for cell in row.cells)} of {asked}"
-            exact = "yes" if all(_is_exact_at_all_sites(*pair, asked) for pair in given.values()) else "no"
+            sites = f"{min(len(cell.sites) for cell in row.cells)} of {site_count}"
+            exact = (
+                "yes"
+                if all(_is_exact_at_all_sites(*pair, site_count) for pair in pooled_cells.values())
+                else "no"
+            )
             rows.append((*cells, DisplayCell(sites), DisplayCell(exact)))
     return DisplayTable(
         (*map(escape_column_name, headings), "sites", "exact"), tuple(rows), tuple(iter_result_notes(pooled))
@@ -153,7 +157,7 @@ def build_display_table(terms: TableTerms, pooled: PooledResult, *, in_full: boo
 
 
 def format_table_one(
-    terms: TableTerms, pooled: PooledResult, table: TableOne, *, in_full: bool = False
+    terms: TableTerms, pooled: PooledResult, table: TableOne, *, detailed: bool = False
 ) -> DisplayTable:
     """A Table 1 in the layout of a paper. `in_full` adds all other figures of the answers, and the column `exact`."""
     key = find_group_key_columns(terms, pooled.parts[0].plan)[0] if table.by else None
@@ -166,11 +170,11 @@ def format_table_one(
     rows: list[tuple[DisplayCell, ...]] = []
     for label, cells, is_exact in (
         *_iter_table_one_rows(table),
-        *(_iter_detail_rows(table) if in_full else ()),
+        *(_iter_detail_rows(table) if detailed else ()),
     ):
         pairs = ((cell, DisplayCell(sites)) for cell, sites in cells)
         row = (DisplayCell(escape_column_name(label)), *(cell for pair in pairs for cell in pair))
-        rows.append((*row, DisplayCell("yes" if is_exact else "no")) if in_full else row)
+        rows.append((*row, DisplayCell("yes" if is_exact else "no")) if detailed else row)
     notes = [
         (
             "n is the number of rows. Percentages are relative to the n of their column, including missing"
@@ -189,16 +193,19 @@ def format_table_one(
     if any(line.kind == "median" for line in table.lines):
         notes.append(QUANTILES_NOTE)
     return DisplayTable(
-        (*headings, "exact") if in_full else headings, tuple(rows), (*notes, *iter_result_notes(pooled))
+        (*headings, "exact") if detailed else headings, tuple(rows), (*notes, *iter_result_notes(pooled))
     )
 
 
 def _iter_table_one_rows(table: TableOne) -> Iterator[_TableOneRow]:
     for line in table.lines:
-        figures = [figure for cell in line.cells for figure in cell.values()]
-        is_exact = all(figure.is_point and figure.sites == table.asked for figure in figures)
+        aggregates = [aggregate for cell in line.cells for aggregate in cell.values()]
+        is_exact = all(aggregate.is_point and aggregate.sites == table.site_count for aggregate in aggregates)
         cells = [
-            (_format_table_one_cell(line, cell, table.asked), _format_site_coverage(cell, table.asked))
+            (
+                _format_table_one_cell(line, cell, table.site_count),
+                _format_site_coverage(cell, table.site_count),
+            )
             for cell in line.cells
         ]
         subject = line.column if line.level is None else _format_level_label(line.column or "", line.level)
@@ -210,35 +217,44 @@ def _format_level_label(column: str, level: str) -> str:
     return f"{column}: {level}" if level.startswith(tuple("<>=≤≥")) else f"{column}={level}"
 
 
-def _format_site_coverage(figures: Mapping[str, Estimate], asked: int) -> str:
+def _format_site_coverage(aggregates: Mapping[str, Estimate], site_count: int) -> str:
     """Describe the sites behind a cell. A site can release a mean but withhold its SD."""
-    sites, spread = next(iter(figures.values())).sites, figures.get("sd", Estimate()).sites
+    sites, sd_sites = next(iter(aggregates.values())).sites, aggregates.get("sd", Estimate()).sites
     return (
-        f"{sites} of {asked}" if spread in (0, sites) else f"mean {sites} of {asked}, SD {spread} of {asked}"
+        f"{sites} of {site_count}"
+        if sd_sites in (0, sites)
+        else f"mean {sites} of {site_count}, SD {sd_sites} of {site_count}"
     )
 
 
-def _format_table_one_cell(line: TableOneLine, figures: Mapping[str, Estimate], asked: int) -> DisplayCell:
+def _format_table_one_cell(
+    line: TableOneLine, aggregates: Mapping[str, Estimate], site_count: int
+) -> DisplayCell:
     """The text of a cell. Only percentages have bounds for a bar: other figures of a column have no common scale."""
     if line.kind in ("mean", "median"):
-        sites = min((figure.sites for figure in figures.values() if figure.sites), default=0)
-        form, digits = (
+        sites = min((aggregate.sites for aggregate in aggregates.values() if aggregate.sites), default=0)
+        template, format_number = (
             ("{} ({})", _format_short_float) if line.kind == "mean" else ("{} [{}, {}]", format_float)
         )
-        text = form.format(
-            *(_format_estimate(figure, digits) if figure.sites else WITHHELD for figure in figures.values())
+        text = template.format(
+            *(
+                _format_estimate(aggregate, format_number) if aggregate.sites else WITHHELD
+                for aggregate in aggregates.values()
+            )
         )
-        mark = f" ({_format_site_coverage(figures, asked)})" if sites < asked else ""
-        return DisplayCell(text + mark if sites else WITHHELD)
-    count, percent = figures[line.kind], figures.get("percent")
+        suffix = f" ({_format_site_coverage(aggregates, site_count)})" if sites < site_count else ""
+        return DisplayCell(text + suffix if sites else WITHHELD)
+    count, percent = aggregates[line.kind], aggregates.get("percent")
     text = "unknown" if (count.low, count.high) == (0, None) else _format_estimate(count, str)
     if percent is None or (percent.low, percent.high) == (0, 100):
         return DisplayCell(text)
     return DisplayCell(f"{text} ({_format_estimate(percent, '{:.1f}'.format)}%)", percent.low, percent.high)
 
 
-def _format_estimate(figure: Estimate, digits: Callable[[float], str]) -> str:
-    return format_range(*(None if bound is None else digits(bound) for bound in (figure.low, figure.high)))
+def _format_estimate(aggregate: Estimate, format_number: Callable[[float], str]) -> str:
+    return format_range(
+        *(None if bound is None else format_number(bound) for bound in (aggregate.low, aggregate.high))
+    )
 
 
 def _format_short_float(value: float) -> str:
@@ -247,57 +263,62 @@ def _format_short_float(value: float) -> str:
 
 def _iter_detail_rows(table: TableOne) -> Iterator[_TableOneRow]:
     for column in table.columns:
-        for figure in (figure for figure in get_column_grouping(column)[1] if figure.column):
-            given = [table.get_cell(column.name, group, figure.kind) for group in table.groups]
-            shown = [
-                cell and _format_cells_with_coverage(figure, column, cell, table.asked) for cell in given
+        for aggregate in (aggregate for aggregate in get_column_grouping(column)[1] if aggregate.column):
+            pooled_cells = [table.get_cell(column.name, group, aggregate.kind) for group in table.groups]
+            formatted = [
+                cell and _format_cells_with_coverage(aggregate, column, cell, table.site_count)
+                for cell in pooled_cells
             ]
-            for place, form in enumerate(_HEADINGS[figure.kind]):
-                if form not in _IN_LINES:
-                    texts = (DisplayCell(cells[place].text if cells else WITHHELD) for cells in shown)
-                    sites = (f"{len(cell.sites) if cell else 0} of {table.asked}" for cell in given)
-                    is_exact = all(cell and _is_exact_at_all_sites(None, cell, table.asked) for cell in given)
-                    yield form.format(column.name), list(zip(texts, sites, strict=True)), is_exact
+            for index, template in enumerate(_HEADINGS[aggregate.kind]):
+                if template not in _TABLE_ONE_HEADINGS:
+                    texts = (DisplayCell(cells[index].text if cells else WITHHELD) for cells in formatted)
+                    sites = (
+                        f"{len(cell.sites) if cell else 0} of {table.site_count}" for cell in pooled_cells
+                    )
+                    is_exact = all(
+                        cell and _is_exact_at_all_sites(None, cell, table.site_count) for cell in pooled_cells
+                    )
+                    yield template.format(column.name), list(zip(texts, sites, strict=True)), is_exact
 
 
 def format_group_value(value: str | None) -> str:
     return NO_VALUE if value is None else escape_column_name(value)
 
 
-def _get_heading_templates(figure: Aggregate, in_full: bool) -> tuple[str, ...]:  # noqa: FBT001  the caller's own switch
-    forms = _HEADINGS[figure.kind]
-    return forms[:1] if figure.kind == "bins" and not in_full else forms
+def _get_heading_templates(aggregate: Aggregate, detailed: bool) -> tuple[str, ...]:  # noqa: FBT001  the caller's own switch
+    templates = _HEADINGS[aggregate.kind]
+    return templates[:1] if aggregate.kind == "bins" and not detailed else templates
 
 
-def _is_exact_at_all_sites(column: Column | None, cell: PooledCell, asked: int) -> bool:
+def _is_exact_at_all_sites(column: Column | None, cell: PooledCell, site_count: int) -> bool:
     """Whether all sites gave the figure exactly. Bins are always rounded, and their median needs equal bounds."""
     if not isinstance(cell, PooledBins):
         return cell.exact
-    if len(cell.sites) < asked:
+    if len(cell.sites) < site_count:
         return False
     return column is None or Estimate(*compute_quantile_bounds(column, cell, Fraction(1, 2))).is_point
 
 
 def _format_cells_with_coverage(
-    figure: Aggregate, column: Column | None, cell: PooledCell, asked: int
+    aggregate: Aggregate, column: Column | None, cell: PooledCell, site_count: int
 ) -> list[DisplayCell]:
     return [
-        replace(shown, text=shown.text + format_coverage_suffix(cell, asked))
-        for shown in _format_aggregate_cells(figure, column, cell)
+        replace(formatted, text=formatted.text + format_coverage_suffix(cell, site_count))
+        for formatted in _format_aggregate_cells(aggregate, column, cell)
     ]
 
 
 def _format_aggregate_cells(
-    figure: Aggregate, column: Column | None, cell: PooledCell
+    aggregate: Aggregate, column: Column | None, cell: PooledCell
 ) -> Sequence[DisplayCell]:
     if isinstance(cell, PooledCount):
         text = format_range(cell.low, cell.high, least="0")
         return [DisplayCell(text, float(cell.low), float(cell.high) if cell.high else None)]
     if not cell.sites:
-        return [DisplayCell(WITHHELD)] * len(_HEADINGS[figure.kind])
+        return [DisplayCell(WITHHELD)] * len(_HEADINGS[aggregate.kind])
     if isinstance(cell, PooledBins):
         return _format_median_and_bins(column, cell) if column else ()
-    if figure.kind == "squares":
+    if aggregate.kind == "squares":
         variance = compute_mean_or_variance(cell, 1)
         return [_format_number_cell(variance), _format_number_cell(variance and math.sqrt(variance))]
     total = _format_number_cell(float(cell.total))
@@ -331,7 +352,7 @@ def _format_number_cell(value: float | None) -> DisplayCell:
 
 def format_float(value: float) -> str:
     """A float in full if it is short, and otherwise to four places, or to four digits if it is below 1."""
-    if len(repr(value)) > _SHORT:
+    if len(repr(value)) > _FULL_FLOAT_CHARS_MAX:
         value = round(value, 4) if abs(value) >= 1 else float(f"{value:.4g}")
     return repr(value).removesuffix(".0")
 
@@ -345,10 +366,10 @@ def format_range(low: str | None, high: str | None, *, least: str | None = None)
     return low if low == high else f"{low} to {high}"
 
 
-def format_coverage_suffix(cell: PooledCell, asked: int) -> str:
+def format_coverage_suffix(cell: PooledCell, site_count: int) -> str:
     """The mark behind a figure that leaves sites out. The range of a count covers all sites."""
-    is_partial = not isinstance(cell, PooledCount) and 0 < len(cell.sites) < asked
-    return f" ({len(cell.sites)} of {asked})" if is_partial else ""
+    is_partial = not isinstance(cell, PooledCount) and 0 < len(cell.sites) < site_count
+    return f" ({len(cell.sites)} of {site_count})" if is_partial else ""
 
 
 def iter_result_notes(pooled: PooledResult) -> Iterator[str]:
@@ -369,10 +390,10 @@ def iter_result_notes(pooled: PooledResult) -> Iterator[str]:
     causes = sorted(
         {pair for cell in cells for pair in cell.causes if not _has_bins_from_site(cell, pair[0])}
     )
-    for wanted, sentence in _CAUSES.items():
-        if sites := [pooled.sites[site] for site, cause in causes if cause == wanted]:
+    for cause_code, message in _CAUSE_MESSAGES.items():
+        if sites := [pooled.sites[site] for site, cause in causes if cause == cause_code]:
             yield (
-                f"Some aggregates from {', '.join(sites)} are withheld or shown as ranges, because {sentence}"
+                f"Some aggregates from {', '.join(sites)} are withheld or shown as ranges, because {message}"
             )
     if any(format_coverage_suffix(cell, len(pooled.sites) + len(pooled.missing)) for cell in cells):
         yield "Sums, means, variances, and medians are based only on the sites that reported them."
@@ -392,7 +413,7 @@ def format_data_cut_dates(cuts: Mapping[str, int]) -> dict[str, str | None]:
 
 def iter_data_cut_notes(cuts: Mapping[str, int]) -> Iterator[str]:
     dates = format_data_cut_dates(cuts)
-    if made := [f"{site} on {day}" for site, day in dates.items() if day]:
-        yield f"Data cut: {', '.join(made)}. Rows added later are excluded."
+    if with_cut := [f"{site} on {day}" for site, day in dates.items() if day]:
+        yield f"Data cut: {', '.join(with_cut)}. Rows added later are excluded."
     if others := [site for site, day in dates.items() if not day]:
         yield f"There is no data cut at {', '.join(others)}, so new rows are included immediately."

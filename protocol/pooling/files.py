@@ -10,13 +10,13 @@ from typing import Annotated, Final
 import msgspec
 
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, ENDING, MAGIC, compute_salted_digest
+from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, MAGIC, SEALED_FOOTER, compute_salted_digest
 from comity.protocol.limits import BUNDLE_BYTES_MAX, MEMBERS_MAX
 from comity.protocol.serialization.encoding import CanonicalStruct, decode, encode
 from comity.protocol.serialization.identifiers import MemberId, Salt, sha256
 
 PROOF_MAGIC: Final = b"comity pooled 1\n"
-POOLED_BYTES_KEPT: Final = 2 * 1_048_576
+POOLED_STORED_BYTES_MAX: Final = 2 * 1_048_576
 """A node keeps pooled figures up to this size for its page. In base64 they fit into one request."""
 _Bytes = Annotated[bytes, msgspec.Meta(max_length=BUNDLE_BYTES_MAX)]
 
@@ -35,7 +35,7 @@ class AggregatesFile(CanonicalStruct, frozen=True, forbid_unknown_fields=True):
     def digest(self) -> bytes:
         """The digest for its record. A sealed file only claims it, until it is opened."""
         if self.is_sealed:
-            return self.content[-ENDING.size :][:32]
+            return self.content[-SEALED_FOOTER.size :][:32]
         return bytes.fromhex(compute_salted_digest(sha256(self.content).hex(), self.salt))
 
 

@@ -8,10 +8,10 @@ from itertools import pairwise
 from comity.protocol.pooling.merging import BinSpan, PooledBins
 
 
-def find_common_interval_ends(cell: PooledBins, edges: int) -> list[int]:
+def find_common_interval_ends(cell: PooledBins, edge_count: int) -> list[int]:
     """The last bin of each interval that all sites have. The measure has so many `edges`."""
-    crossed = {place for span in cell.spans for place in range(span.first, span.last)}
-    return [*sorted({span.last for span in cell.spans} - crossed - {edges}), edges]
+    crossed = {bin_index for span in cell.spans for bin_index in range(span.first, span.last)}
+    return [*sorted({span.last for span in cell.spans} - crossed - {edge_count}), edge_count]
 
 
 def iter_interval_counts(cell: PooledBins, ends: Sequence[int]) -> Iterator[BinSpan]:

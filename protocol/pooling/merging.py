@@ -40,7 +40,7 @@ DIGITS: Final = 50
 
 
 class PooledAggregate(PoolingStruct, frozen=True):
-    """`sites` gave the figure, and `causes` say why a site gave none or a range. Both name places in `Pooled.sites`.
+    """`sites` gave the figure, and `causes` say why a site gave none or a range. Both name places in `PooledResult.sites`.
 
     A figure is `exact` if every site that was asked gave it exactly.
     """
@@ -104,7 +104,7 @@ class PooledResult(PoolingStruct, frozen=True):
 
 def pool_responses(
     terms: TableTerms,
-    answers: Mapping[str, SiteResponse],
+    responses: Mapping[str, SiteResponse],
     missing: Sequence[str] = (),
     *,
     groups: Sequence[GroupValues] | None = None,
@@ -114,42 +114,48 @@ def pool_responses(
     Raises:
         DecodeError: there is no answer, or one does not fit the terms or the others.
     """
-    sites = sorted(answers)
+    sites = sorted(responses)
     if not sites:
         raise DecodeError("there are no site responses to pool")
-    plan = answers[sites[0]].plan
+    plan = responses[sites[0]].plan
     for site in sites:
         if site in missing:
             raise DecodeError(f"{site} has a response but is also listed as missing")
         try:
-            require_poolable_response(terms, plan, answers[site])
+            require_poolable_response(terms, plan, responses[site])
         except DecodeError as exc:
             raise DecodeError(f"the response from {site} cannot be pooled: {exc}") from exc
-    merger = _ResponseMerger(terms, [answers[site] for site in sites], is_whole=not missing)
+    merger = _ResponseMerger(terms, [responses[site] for site in sites], is_whole=not missing)
     return PooledResult(
         plan,
         tuple(sites),
         tuple(sorted(set(missing))),
         tuple(map(merger.merge_row, merger.list_groups() if groups is None else groups)),
-        tuple(answers[site].least_group for site in sites),
-        not missing and all(answer.no_others for answer in answers.values()),
+        tuple(responses[site].least_group for site in sites),
+        not missing and all(response.no_others for response in responses.values()),
         tuple(
-            pool_responses(terms, {site: answers[site].get_part_response(place) for site in sites}, missing)
-            for place in range(len(plan.parts))
+            pool_responses(terms, {site: responses[site].get_part_response(index) for site in sites}, missing)
+            for index in range(len(plan.parts))
         ),
     )
 
 
 class _ResponseMerger:
     def __init__(self, terms: TableTerms, answers: Sequence[SiteResponse], *, is_whole: bool) -> None:
-        self._terms, self._answers, self._plan, self._is_whole = terms, answers, answers[0].plan, is_whole
+        self._terms, self._responses, self._plan, self._has_all_sites = (
+            terms,
+            answers,
+            answers[0].plan,
+            is_whole,
+        )
         self._rows = [
-            {normalize_group_values(self._plan, row): row.cells for row in answer.rows} for answer in answers
+            {normalize_group_values(self._plan, row): row.cells for row in response.rows}
+            for response in answers
         ]
         empty: dict[str, Cell] = {"sum": Sum("0", "0"), "squares": Sum("0", "0"), "bins": Bins(())}
-        zeros = tuple(empty.get(figure.kind, Count("0", "0")) for figure in self._plan.figures)
-        self._absent = [
-            zeros if answer.no_others else (WithheldCell("threshold"),) * len(zeros) for answer in answers
+        zeros = tuple(empty.get(aggregate.kind, Count("0", "0")) for aggregate in self._plan.figures)
+        self._default_cells = [
+            zeros if response.no_others else (WithheldCell("threshold"),) * len(zeros) for response in answers
         ]
 
     def list_groups(self) -> list[GroupValues]:
@@ -171,13 +177,17 @@ class _ResponseMerger:
         ]
 
     def merge_row(self, group: GroupValues) -> PooledRow:
-        of_sites = [rows.get(group, absent) for rows, absent in zip(self._rows, self._absent, strict=True)]
-        cells = dict(zip(self._plan.figures, zip(*of_sites, strict=True), strict=True))
-        return PooledRow(group, tuple(self._merge_cell(figure, cells) for figure in cells))
+        cells_by_site = [
+            rows.get(group, absent) for rows, absent in zip(self._rows, self._default_cells, strict=True)
+        ]
+        cells = dict(zip(self._plan.figures, zip(*cells_by_site, strict=True), strict=True))
+        return PooledRow(group, tuple(self._merge_cell(aggregate, cells) for aggregate in cells))
 
-    def _merge_cell(self, figure: Aggregate, of_figures: Mapping[Aggregate, Sequence[Cell]]) -> PooledCell:
-        cells = of_figures[figure]
-        match figure.kind:
+    def _merge_cell(
+        self, aggregate: Aggregate, cells_by_aggregate: Mapping[Aggregate, Sequence[Cell]]
+    ) -> PooledCell:
+        cells = cells_by_aggregate[aggregate]
+        match aggregate.kind:
             case "sum":
                 sums = [cell for cell in cells if isinstance(cell, Sum)]
                 return PooledSum(
@@ -186,20 +196,22 @@ class _ResponseMerger:
                     str(_count_values(sums)),
                 )
             case "squares":
-                return self._merge_sums_of_squares(cells, of_figures[Aggregate("sum", figure.column)])
+                return self._merge_sums_of_squares(
+                    cells, cells_by_aggregate[Aggregate("sum", aggregate.column)]
+                )
             case "bins":
                 return PooledBins(*self._summarize_site_coverage(cells), _merge_bin_spans(cells))
             case _:
-                is_of_persons = figure.kind == "persons" or self._terms.person is None
+                counts_people = aggregate.kind == "persons" or self._terms.person is None
                 counts: list[Count] = []
-                for cell, answer in zip(cells, self._answers, strict=True):
+                for cell, response in zip(cells, self._responses, strict=True):
                     withheld_max = (
-                        str(answer.least_group - 1) if is_of_persons or answer.one_row_each else None
+                        str(response.least_group - 1) if counts_people or response.one_row_each else None
                     )
                     counts.append(cell if isinstance(cell, Count) else Count("0", withheld_max))
                 low, high = _sum_count_ranges(counts)
                 return PooledCount(
-                    *self._summarize_site_coverage(cells), low, high if self._is_whole else None
+                    *self._summarize_site_coverage(cells), low, high if self._has_all_sites else None
                 )
 
     def _summarize_site_coverage(
@@ -209,7 +221,7 @@ class _ResponseMerger:
         causes: list[tuple[int, InexactCause]] = [
             (site, cause) for site, cell in enumerate(cells) for cause in _list_inexact_causes(cell)
         ]
-        return sites, tuple(causes), self._is_whole and not causes
+        return sites, tuple(causes), self._has_all_sites and not causes
 
     def _merge_sums_of_squares(self, cells: Sequence[Cell], totals: Sequence[Cell]) -> PooledSum:
         if len(cells) > 1:
@@ -219,13 +231,13 @@ class _ResponseMerger:
                 for cell, total in zip(cells, totals, strict=True)
             ]
         squares = [cell for cell in cells if isinstance(cell, Sum)]
-        beside = (total for cell, total in zip(cells, totals, strict=True) if isinstance(cell, Sum))
-        sums = [total for total in beside if isinstance(total, Sum) and int(total.values)]
-        of_all = _add_totals(sums) ** 2 / (_count_values(sums) or 1)
-        between = sum(_add_totals([total]) ** 2 / int(total.values) for total in sums) - of_all
+        matching_totals = (total for cell, total in zip(cells, totals, strict=True) if isinstance(cell, Sum))
+        sums = [total for total in matching_totals if isinstance(total, Sum) and int(total.values)]
+        overall_term = _add_totals(sums) ** 2 / (_count_values(sums) or 1)
+        between_sites = sum(_add_totals([total]) ** 2 / int(total.values) for total in sums) - overall_term
         return PooledSum(
             *self._summarize_site_coverage(cells),
-            format_decimal(_add_totals(squares) + between),
+            format_decimal(_add_totals(squares) + between_sites),
             str(_count_values(squares)),
         )
 
@@ -273,34 +285,37 @@ def format_decimal(number: Fraction) -> str:
     return format(context.normalize(context.divide(number.numerator, number.denominator)), "f")
 
 
-def compute_mean_or_variance(cell: PooledSum, less: int = 0) -> float | None:
+def compute_mean_or_variance(cell: PooledSum, ddof: int = 0) -> float | None:
     """The total divided by its values, less some: a mean or a variance. None if there are too few values."""
-    divisor = int(cell.values) - less
+    divisor = int(cell.values) - ddof
     return float(format_decimal(Fraction(cell.total) / divisor)) if divisor > 0 else None
 
 
 def compute_quantile_bounds(
-    column: Column, cell: PooledBins, share: Fraction
+    column: Column, cell: PooledBins, quantile: Fraction
 ) -> tuple[float | None, float | None]:
     """The range that holds a quantile of the values in the bins, whether it is interpolated or not."""
 
     def may_be_below(edge: int) -> bool:
         _, below = _sum_count_ranges([span for span in cell.spans if span.first <= edge])
         above, _ = _sum_count_ranges([span for span in cell.spans if span.first > edge])
-        return below is None or int(below) > share * (int(below) + int(above) - 1)
+        return below is None or int(below) > quantile * (int(below) + int(above) - 1)
 
     def is_below(edge: int) -> bool:
         below, _ = _sum_count_ranges([span for span in cell.spans if span.last <= edge])
         _, above = _sum_count_ranges([span for span in cell.spans if span.last > edge])
-        return above is not None and share * (int(below) + int(above) - 1) <= int(below) - 1
+        return above is not None and quantile * (int(below) + int(above) - 1) <= int(below) - 1
 
-    places, is_whole = range(len(column.edges)), column.type == "integer"
-    lower, upper = bisect_left(places, True, key=may_be_below) - 1, bisect_left(places, True, key=is_below)
+    edge_indices, is_integer = range(len(column.edges)), column.type == "integer"
+    lower, upper = (
+        bisect_left(edge_indices, True, key=may_be_below) - 1,
+        bisect_left(edge_indices, True, key=is_below),
+    )
 
-    def get_edge_value(place: int, less: int) -> float | None:
-        if place not in places:
+    def get_edge_value(index: int, offset: int) -> float | None:
+        if index not in edge_indices:
             return None
-        edge = Fraction(column.edges[place])
-        return float(math.ceil(edge) - less if is_whole else edge)
+        edge = Fraction(column.edges[index])
+        return float(math.ceil(edge) - offset if is_integer else edge)
 
     return get_edge_value(lower, 0), get_edge_value(upper, 1)

@@ -27,21 +27,21 @@ from comity.protocol.serialization.identifiers import (
 from comity.protocol.serialization.name_escaping import AssetName
 
 ORCHESTRATOR: Final = "comity-pool"
-ANSWERS: Final = "_answers"
+SITE_RESPONSES: Final = "_answers"
 POOLED: Final = "_pooled"
 ANSWER_TYPE: Final = "application/vnd.comity.answer+json"
 POOLED_TYPE: Final = "application/vnd.comity.pooled+json"
 EXTRACT_TYPE: Final = "application/vnd.comity.offered+arrow"
 """The permitted rows of an offered table. They are recorded as discarded, and never stored."""
-QUESTION_S_MAX: Final = 14 * 86_400
+QUERY_OPEN_S_MAX: Final = 14 * 86_400
 """A question stays open so long: an officer's holiday."""
-QUESTION_CHARS_MAX: Final = 20_000
+QUERY_CHARS_MAX: Final = 20_000
 """SQL with a list of two thousand codes. Every member keeps each question for ever."""
 NO_REASON: Final = "no reason is given"
 """The reason in each decline of an answer."""
-LET_GO: Final = "figures_let_go"
+AGGREGATES_RELEASED: Final = "figures_let_go"
 """The claim about an answer by which an officer lets the figures go that earlier answers hold back (`approved`)."""
-_ASSET: Final = re.compile(rf"[^/]+/({ANSWERS}|{POOLED})/[^/]+/([0-9a-f]{{16}})-[0-9a-f]{{16}}")
+_ASSET: Final = re.compile(rf"[^/]+/({SITE_RESPONSES}|{POOLED})/[^/]+/([0-9a-f]{{16}})-[0-9a-f]{{16}}")
 
 
 class Offer(CanonicalStruct, frozen=True):
@@ -78,7 +78,7 @@ class PooledQuery(CanonicalStruct, frozen=True):
     salt: Salt
     table: Code
     terms: Digest
-    sql: Annotated[str, msgspec.Meta(min_length=1, max_length=QUESTION_CHARS_MAX)]
+    sql: Annotated[str, msgspec.Meta(min_length=1, max_length=QUERY_CHARS_MAX)]
     purpose: Code
     credential: Digest
     sites: Annotated[tuple[MemberId, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
@@ -91,14 +91,14 @@ def compute_terms_digest(terms: TableTerms) -> bytes:
     return sha256(encode(terms))
 
 
-def build_query_asset_id(member: str, kind: str, table: str, coalition: bytes, question: bytes) -> str:
+def build_query_asset_id(member: str, kind: str, table: str, coalition: bytes, query_id: bytes) -> str:
     """The id of a member's `ANSWERS` or `POOLED` figures for one question. So one answer never outdates another."""
-    return f"{member}/{kind}/{table}/{coalition.hex()[:16]}-{question.hex()[:16]}"
+    return f"{member}/{kind}/{table}/{coalition.hex()[:16]}-{query_id.hex()[:16]}"
 
 
 def is_site_response_asset(asset: str) -> bool:
     parts = _ASSET.fullmatch(asset)
-    return parts is not None and parts[1] == ANSWERS
+    return parts is not None and parts[1] == SITE_RESPONSES
 
 
 def belongs_to_other_coalition(asset: str, coalition: bytes) -> bool:
@@ -108,7 +108,7 @@ def belongs_to_other_coalition(asset: str, coalition: bytes) -> bool:
 
 
 def is_pooled_query_pattern(pattern: str) -> bool:
-    return AssetName.from_id(pattern).parts[0] in (ANSWERS, POOLED)
+    return AssetName.from_id(pattern).parts[0] in (SITE_RESPONSES, POOLED)
 
 
 def parse_offer_id(revision: str) -> bytes | None:

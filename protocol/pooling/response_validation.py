@@ -13,7 +13,7 @@ import msgspec
 
 from comity.protocol.errors import DecodeError
 from comity.protocol.pooling.aggregates import (
-    ANSWER_BYTES_MAX,
+    SITE_RESPONSE_BYTES_MAX,
     Aggregate,
     AggregateRow,
     Bins,
@@ -28,7 +28,7 @@ from comity.protocol.pooling.terms import Column, ColumnType, TableTerms
 
 GroupValues: TypeAlias = tuple[str | None, ...]
 
-_FORMS: Final = {
+_VALUE_PATTERNS: Final = {
     "text": re.compile("(?s).*"),
     "integer": re.compile("0|-?[1-9][0-9]{0,18}"),
     "decimal": re.compile(r"-?(0|[1-9][0-9]{0,17})(\.[0-9]{1,9})?"),
@@ -39,8 +39,8 @@ _FORMS: Final = {
 _DECIMAL_DIGITS: Final = 18
 
 
-def _require(holds: object, problem: str) -> None:
-    if not holds:
+def _require(condition: object, problem: str) -> None:
+    if not condition:
         raise DecodeError(problem)
 
 
@@ -51,7 +51,7 @@ def normalize_group_values(plan: QueryPlan, row: AggregateRow) -> GroupValues:
 
 
 def _normalize_group_value(text: str, column_type: ColumnType) -> str:
-    _require(_FORMS[column_type].fullmatch(text), "a group value has the wrong type")
+    _require(_VALUE_PATTERNS[column_type].fullmatch(text), "a group value has the wrong type")
     match column_type:
         case "integer":
             _require(-(2**63) <= int(text) < 2**63, "a group value does not fit in a 64-bit integer")
@@ -75,51 +75,54 @@ def find_group_key_columns(terms: TableTerms, plan: QueryPlan) -> list[Column | 
     return [by_sql.get(group.sql) for group in plan.groups]
 
 
-def require_consistent_response(answer: SiteResponse) -> None:
+def require_consistent_response(response: SiteResponse) -> None:
     """Raises: DecodeError: parts of the answer contradict each other."""
-    plan, figures = answer.plan, set(answer.plan.figures)
+    plan, aggregates = response.plan, set(response.plan.figures)
     _require(
-        0 < len(figures) == len(plan.figures), "the query plan has no aggregates or has a duplicate aggregate"
+        0 < len(aggregates) == len(plan.figures),
+        "the query plan has no aggregates or has a duplicate aggregate",
     )
-    sums = {Aggregate("sum", figure.column) for figure in figures if figure.kind == "squares"}
-    _require(sums <= figures, "the query plan has a sum of squares without the corresponding sum")
-    for row in answer.rows:
+    sums = {Aggregate("sum", aggregate.column) for aggregate in aggregates if aggregate.kind == "squares"}
+    _require(sums <= aggregates, "the query plan has a sum of squares without the corresponding sum")
+    for row in response.rows:
         _require(
-            (len(row.group), len(row.cells)) == (len(plan.groups), len(figures)),
+            (len(row.group), len(row.cells)) == (len(plan.groups), len(aggregates)),
             "a row does not match the query plan",
         )
         cells = dict(zip(plan.figures, row.cells, strict=True))
-        for figure in cells:
-            _require_valid_cell(figure, cells)
+        for aggregate in cells:
+            _require_valid_cell(aggregate, cells)
     _require(
-        len({normalize_group_values(plan, row) for row in answer.rows}) == len(answer.rows),
+        len({normalize_group_values(plan, row) for row in response.rows}) == len(response.rows),
         "a group appears twice",
     )
-    _require(len(answer.parts) == len(plan.parts), "the response does not cover every part of its query plan")
-    for place, part in enumerate(plan.parts):
+    _require(
+        len(response.parts) == len(plan.parts), "the response does not cover every part of its query plan"
+    )
+    for index, part in enumerate(plan.parts):
         _require(not part.parts, "the query plan has nested parts")
         _require(
             set(part.columns) <= set(plan.columns),
             "a part of the query plan uses columns that are not in the main plan",
         )
-        require_consistent_response(answer.get_part_response(place))
+        require_consistent_response(response.get_part_response(index))
 
 
-def _require_valid_cell(figure: Aggregate, cells: Mapping[Aggregate, Cell]) -> None:
-    match figure.kind, cells[figure]:
+def _require_valid_cell(aggregate: Aggregate, cells: Mapping[Aggregate, Cell]) -> None:
+    match aggregate.kind, cells[aggregate]:
         case "rows" | "persons" | "values", Count() as count:
             _require_valid_range(count)
         case "sum" | "squares", Sum(total, values):
             _require(int(values) or not Decimal(total), "a sum is nonzero but is based on zero values")
-            _require(figure.kind == "sum" or Decimal(total) >= 0, "a sum of squares is negative")
-            if isinstance(plain := cells[Aggregate("sum", figure.column)], Sum):
+            _require(aggregate.kind == "sum" or Decimal(total) >= 0, "a sum of squares is negative")
+            if isinstance(sum_cell := cells[Aggregate("sum", aggregate.column)], Sum):
                 _require(
-                    int(plain.values) == int(values),
+                    int(sum_cell.values) == int(values),
                     "a sum and its sum of squares are based on different numbers of values",
                 )
         case "bins", Bins(runs):
-            ends = [-1, *(last for last, _ in runs)]
-            _require(runs and ends == sorted(set(ends)), "the bins are not in ascending order")
+            last_bins = [-1, *(last for last, _ in runs)]
+            _require(runs and last_bins == sorted(set(last_bins)), "the bins are not in ascending order")
             for _, count in runs:
                 _require_valid_range(count)
         case _, WithheldCell("threshold"):
@@ -137,45 +140,45 @@ def _require_valid_range(count: Count) -> None:
     _require(int(count.low) <= int(count.high or count.low), "a range's upper bound is below its lower bound")
 
 
-def require_poolable_response(terms: TableTerms, plan: QueryPlan, answer: SiteResponse) -> None:
+def require_poolable_response(terms: TableTerms, plan: QueryPlan, response: SiteResponse) -> None:
     """Check that an answer can be pooled with all others that pass this check.
 
     Raises:
         DecodeError: it is inconsistent, has another plan, or contradicts the terms.
     """
-    _require((answer.plan, plan.table) == (plan, terms.name), "the response is for a different query")
-    require_consistent_response(answer)
+    _require((response.plan, plan.table) == (plan, terms.name), "the response is for a different query")
+    require_consistent_response(response)
     _require(
-        answer.least_group >= terms.least_group,
+        response.least_group >= terms.least_group,
         "the response uses a smaller minimum group size than the table definition requires",
     )
     _require(
-        terms.zeros or not answer.no_others,
+        terms.zeros or not response.no_others,
         "the response reveals empty groups, but the table definition does not allow zero counts",
     )
-    for place, key in enumerate(find_group_key_columns(terms, plan)):
-        if plan.groups[place].type == "decimal":
-            for text in filter(None, (row.group[place] for row in answer.rows)):
+    for index, key in enumerate(find_group_key_columns(terms, plan)):
+        if plan.groups[index].type == "decimal":
+            for text in filter(None, (row.group[index] for row in response.rows)):
                 _require(
                     key and len(text.partition(".")[2]) == key.places,
                     "a group value has the wrong number of decimal places",
                 )
                 _require(sum(map(str.isdigit, text)) <= _DECIMAL_DIGITS, "a group value has too many digits")
-    for place, figure in enumerate(plan.figures):
-        if column := terms.find_column(figure.column):
-            for row in answer.rows:
-                _require_cell_matches_column(column, figure, row.cells[place])
+    for index, aggregate in enumerate(plan.figures):
+        if column := terms.find_column(aggregate.column):
+            for row in response.rows:
+                _require_cell_matches_column(column, aggregate, row.cells[index])
         else:
             _require(
-                figure in (Aggregate("rows"), Aggregate("persons")),
+                aggregate in (Aggregate("rows"), Aggregate("persons")),
                 "the query plan uses a column that is not in the table definition",
             )
-    for place, part in enumerate(plan.parts):
-        require_poolable_response(terms, part, answer.get_part_response(place))
+    for index, part in enumerate(plan.parts):
+        require_poolable_response(terms, part, response.get_part_response(index))
 
 
-def _require_cell_matches_column(column: Column, figure: Aggregate, cell: Cell) -> None:
-    match figure.kind, cell:
+def _require_cell_matches_column(column: Column, aggregate: Aggregate, cell: Cell) -> None:
+    match aggregate.kind, cell:
         case _, Bins(runs):
             _require(
                 runs[-1][0] == len(column.edges), "the response's bins do not match the table definition"
@@ -192,11 +195,11 @@ def _require_cell_matches_column(column: Column, figure: Aggregate, cell: Cell) 
 
 def decode_site_response(data: bytes) -> SiteResponse:
     """Raises: DecodeError: the bytes are too many, malformed or inconsistent."""
-    if len(data) > ANSWER_BYTES_MAX:
-        raise DecodeError(f"a site response must be at most {ANSWER_BYTES_MAX} bytes")
+    if len(data) > SITE_RESPONSE_BYTES_MAX:
+        raise DecodeError(f"a site response must be at most {SITE_RESPONSE_BYTES_MAX} bytes")
     try:
-        answer = msgspec.json.decode(data, type=SiteResponse)
+        response = msgspec.json.decode(data, type=SiteResponse)
     except (msgspec.DecodeError, ValueError, RecursionError) as exc:
         raise DecodeError("the file is not a valid JSON site response") from exc
-    require_consistent_response(answer)
-    return answer
+    require_consistent_response(response)
+    return response

@@ -81,10 +81,10 @@ def iter_table_one_groupings(
     if by:
         yield "", (by, get_total_aggregates(terms))
     for column in columns:
-        groups, figures = get_column_grouping(column)
-        yield column.name, (groups, figures)
+        groups, aggregates = get_column_grouping(column)
+        yield column.name, (groups, aggregates)
         if by:
-            yield column.name, ((*by, *groups), figures)
+            yield column.name, ((*by, *groups), aggregates)
 
 
 def estimate_share(count: Estimate, total: Estimate, scale: int = 1) -> Estimate:
@@ -123,8 +123,12 @@ def _parse_table_one_plan(
     plans = [part.plan for part in pooled.parts]
     parts = [(plan.groups, plan.figures) for plan in plans]
     by = plans[0].groups[:1] if plans[2:] and plans[2].groups[:1] == plans[0].groups else ()
-    known = {get_column_grouping(column): column for column in terms.columns}
-    columns = [known[part] for part in dict.fromkeys(parts[1::2] if by else parts) if part in known]
+    columns_by_grouping = {get_column_grouping(column): column for column in terms.columns}
+    columns = [
+        columns_by_grouping[part]
+        for part in dict.fromkeys(parts[1::2] if by else parts)
+        if part in columns_by_grouping
+    ]
     expected = (
         parts == [part for _, part in iter_table_one_groupings(terms, by, columns)],
         (pooled.plan.groups, pooled.plan.figures) == ((), get_total_aggregates(terms)),
@@ -147,19 +151,21 @@ class TableOne:
 
     def __init__(self, terms: TableTerms, pooled: PooledResult) -> None:
         self.by, self.columns = _parse_table_one_plan(terms, pooled)
-        self.asked = len(pooled.sites) + len(pooled.missing)
-        self._given = defaultdict[tuple[str, GroupValues], _Levels](dict)
+        self.site_count = len(pooled.sites) + len(pooled.missing)
+        self._reported_cells = defaultdict[tuple[str, GroupValues], _Levels](dict)
         self._levels = defaultdict[str, dict[GroupValues, None]](dict)
         names = ["", *(name for name, _ in iter_table_one_groupings(terms, self.by, self.columns))]
-        for place, (name, part) in enumerate(zip(names, (pooled, *pooled.parts), strict=True)):
-            width = len(self.by) if place % 2 else 0
+        for index, (name, part) in enumerate(zip(names, (pooled, *pooled.parts), strict=True)):
+            width = len(self.by) if index % 2 else 0
             for row in part.rows:
-                kinds = (figure.kind for figure in part.plan.figures)
-                self._given[name, row.group[:width]][row.group[width:]] = dict(
+                kinds = (aggregate.kind for aggregate in part.plan.figures)
+                self._reported_cells[name, row.group[:width]][row.group[width:]] = dict(
                     zip(kinds, row.cells, strict=True)
                 )
                 self._levels[name][row.group[width:]] = None
-        self.groups: list[GroupValues] = list(dict.fromkeys([(), *(group for _, group in self._given)]))
+        self.groups: list[GroupValues] = list(
+            dict.fromkeys([(), *(group for _, group in self._reported_cells)])
+        )
         if len(self.groups) * sum(map(len, self._levels.values())) > CELLS_MAX:
             raise DecodeError(
                 f"a Table 1 is limited to {CELLS_MAX:,} cells; choose keys with fewer distinct values"
@@ -168,7 +174,9 @@ class TableOne:
             find_group_key_columns(terms, pooled.parts[0].plan)[0] if self.by else None
         )
         is_bounded = terms.person is None and not pooled.missing
-        self._unlisted = Estimate(0, sum(least - 1 for least in pooled.least_groups) if is_bounded else None)
+        self._unreported_count = Estimate(
+            0, sum(least - 1 for least in pooled.least_groups) if is_bounded else None
+        )
         self._totals = self._bound_group_counts([self._get_count("", group, "rows") for group in self.groups])
         self.lines = [
             *self._iter_total_lines(terms),
@@ -194,15 +202,15 @@ class TableOne:
         self, name: str, group: GroupValues, kind: str, level: GroupValues = ()
     ) -> PooledCell | None:
         """A figure as the sites gave it. None if no site lists its group."""
-        return self._given.get((name, group), {}).get(level, {}).get(kind)
+        return self._reported_cells.get((name, group), {}).get(level, {}).get(kind)
 
     def _get_count(self, name: str, group: GroupValues, kind: str, level: GroupValues = ()) -> Estimate:
         cell = self.get_cell(name, group, kind, level)
-        return self._unlisted if cell is None else estimate_count(cell)
+        return self._unreported_count if cell is None else estimate_count(cell)
 
     def _attribute_to_all_sites(self, count: Estimate) -> Estimate:
         """Label a count that has an upper bound with all sites: its range includes the sites that withheld it."""
-        return count if count.high is None else count._replace(sites=self.asked)
+        return count if count.high is None else count._replace(sites=self.site_count)
 
     def _bound_group_counts(self, counts: Sequence[Estimate]) -> list[Estimate]:
         """The count of all rows, and then those of the groups, which it bounds."""
@@ -241,8 +249,10 @@ class TableOne:
                 bound_counts_by_total(n, [self._get_count(name, group, "rows", key) for key in levels])
                 for group, n in pairs
             )
-            for (level,), of_groups in zip(levels, zip(*counts, strict=True), strict=True):
-                yield self._build_count_line("missing" if level is None else "count", name, level, of_groups)
+            for (level,), counts_by_group in zip(levels, zip(*counts, strict=True), strict=True):
+                yield self._build_count_line(
+                    "missing" if level is None else "count", name, level, counts_by_group
+                )
             return
         if column.measure:
             yield TableOneLine(
@@ -256,13 +266,13 @@ class TableOne:
         yield self._build_count_line("missing", name, None, missing)
 
     def _compute_mean_and_sd(self, name: str, group: GroupValues) -> dict[str, Estimate]:
-        figures = {"mean": Estimate(), "sd": Estimate()}
+        aggregates = {"mean": Estimate(), "sd": Estimate()}
         if isinstance(total := self.get_cell(name, group, "sum"), PooledSum):
-            figures["mean"] = Estimate(mean := compute_mean_or_variance(total), mean, len(total.sites))
+            aggregates["mean"] = Estimate(mean := compute_mean_or_variance(total), mean, len(total.sites))
         if isinstance(squares := self.get_cell(name, group, "squares"), PooledSum):
             variance = compute_mean_or_variance(squares, 1)
-            figures["sd"] = Estimate(spread := variance and math.sqrt(variance), spread, len(squares.sites))
-        return figures
+            aggregates["sd"] = Estimate(sd := variance and math.sqrt(variance), sd, len(squares.sites))
+        return aggregates
 
     def _compute_quartiles(self, column: Column, group: GroupValues) -> dict[str, Estimate]:
         cell = self.get_cell(column.name, group, "bins")

@@ -10,9 +10,9 @@ from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX, MEMBERS_MAX
 from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import ClassName, Code, MemberId
 
-LEAST_GROUP: Final = 5
+GROUP_SIZE_MIN: Final = 5
 """No terms allow a figure about fewer persons."""
-QUESTIONS_PER_DAY: Final = 500
+QUERIES_PER_DAY: Final = 500
 """By default, a site answers so many questions of one member about one table in a day."""
 TABLES_MAX: Final = 64
 VALUES_MAX: Final = 20_000
@@ -25,10 +25,10 @@ CUTOFFS_MAX: Final = 8
 ColumnType: TypeAlias = Literal["text", "integer", "decimal", "float", "date", "boolean"]
 Name: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=COLUMN_CHARS_MAX)]
 """The name of a column, as questions write it."""
-MinGroupSize: TypeAlias = Annotated[int, msgspec.Meta(ge=LEAST_GROUP, le=1_000_000)]
+MinGroupSize: TypeAlias = Annotated[int, msgspec.Meta(ge=GROUP_SIZE_MIN, le=1_000_000)]
 DailyLimit: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=1_000_000)]
 _Number: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^-?[0-9]{1,28}(\.[0-9]{1,18})?\Z")]
-_IN_SQL: Final = {
+_SQL_TYPES: Final = {
     "text": "VARCHAR",
     "integer": "BIGINT",
     "float": "DOUBLE",
@@ -68,7 +68,7 @@ class Column(CanonicalStruct, frozen=True):
 
     @property
     def sql_type(self) -> str:
-        return f"DECIMAL(18,{self.places})" if self.type == "decimal" else _IN_SQL[self.type]
+        return f"DECIMAL(18,{self.places})" if self.type == "decimal" else _SQL_TYPES[self.type]
 
 
 class TableTerms(CanonicalStruct, frozen=True):

@@ -8,7 +8,7 @@ from typing import Generic, TypeVar, overload
 from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.encoding import CanonicalStruct, decode
 from comity.protocol.serialization.envelope import Header, SignedRecord
-from comity.protocol.serialization.kinds import KIND_OF
+from comity.protocol.serialization.kinds import KIND_BY_BODY_TYPE
 
 B = TypeVar("B", bound=CanonicalStruct)
 B_co = TypeVar("B_co", bound=CanonicalStruct, covariant=True)
@@ -48,16 +48,18 @@ R = TypeVar("R", bound=DecodedRecord[CanonicalStruct])
 @overload
 def decode_body(record: SignedRecord) -> CanonicalStruct: ...
 @overload
-def decode_body(record: SignedRecord, form: type[B]) -> B: ...
-def decode_body(record: SignedRecord, form: type[CanonicalStruct] = CanonicalStruct) -> CanonicalStruct:
+def decode_body(record: SignedRecord, body_type: type[B]) -> B: ...
+def decode_body(record: SignedRecord, body_type: type[CanonicalStruct] = CanonicalStruct) -> CanonicalStruct:
     """Read the body of a record in the form of its kind.
 
     Raises:
         DecodeError: the kind has another form than `form`; the body is absent, sealed, malformed, or over the limit of
             its kind; or the header has a critical field that is not known here.
     """
-    if not issubclass(record.kind.form, form):
-        raise DecodeError(f"expected a record of kind {KIND_OF[form]}, got {record.header.kind}")
+    if not issubclass(record.kind.form, body_type):
+        raise DecodeError(
+            f"expected a record of kind {KIND_BY_BODY_TYPE[body_type]}, got {record.header.kind}"
+        )
     if record.body_bytes is None:
         raise DecodeError(f"the {record.header.kind} record has no body")
     if record.header.body.form != "clear":
@@ -65,9 +67,9 @@ def decode_body(record: SignedRecord, form: type[CanonicalStruct] = CanonicalStr
     return decode(record.body_bytes, record.kind.form, record.kind.bytes_max)
 
 
-def try_decode_record(record: SignedRecord | None, form: type[B]) -> DecodedRecord[B] | None:
+def try_decode_record(record: SignedRecord | None, body_type: type[B]) -> DecodedRecord[B] | None:
     """A record with its body; None if there is no record, or if `decode_body` cannot read it."""
     try:
-        return DecodedRecord(record, decode_body(record, form)) if record is not None else None
+        return DecodedRecord(record, decode_body(record, body_type)) if record is not None else None
     except DecodeError:
         return None

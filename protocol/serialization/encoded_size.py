@@ -13,7 +13,7 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.limits import DEPTH_MAX, VALUES_MAX
 
 _PLAIN, _BYTES, _ARRAY, _MAP, _END = range(5)
-_IN_HEAD: Final = -1
+_SIZE_IN_FIRST_BYTE: Final = -1
 
 
 def _build_format_table() -> tuple[tuple[int, int, int], ...]:
@@ -23,9 +23,9 @@ def _build_format_table() -> tuple[tuple[int, int, int], ...]:
     walk: the codec rejects them before it builds what follows.
     """
     table = [(_PLAIN, 0, 0)] * 256
-    table[0x80:0x90] = [(_MAP, _IN_HEAD, 0x0F)] * 16
-    table[0x90:0xA0] = [(_ARRAY, _IN_HEAD, 0x0F)] * 16
-    table[0xA0:0xC0] = [(_BYTES, _IN_HEAD, 0x1F)] * 32
+    table[0x80:0x90] = [(_MAP, _SIZE_IN_FIRST_BYTE, 0x0F)] * 16
+    table[0x90:0xA0] = [(_ARRAY, _SIZE_IN_FIRST_BYTE, 0x0F)] * 16
+    table[0xA0:0xC0] = [(_BYTES, _SIZE_IN_FIRST_BYTE, 0x1F)] * 32
     for first in (0xC1, 0xC7, 0xC8, 0xC9, *range(0xD4, 0xD9)):
         table[first] = (_END, 0, 0)
     for first, kind, width in (
@@ -38,7 +38,7 @@ def _build_format_table() -> tuple[tuple[int, int, int], ...]:
     return tuple(table)
 
 
-_HEADS: Final = _build_format_table()
+_FORMAT_TABLE: Final = _build_format_table()
 
 
 def check_encoded_limits(data: bytes, array_max: int) -> None:
@@ -50,27 +50,27 @@ def check_encoded_limits(data: bytes, array_max: int) -> None:
     """
     position, values, end = 0, 0, len(data)
     # How many values each open array or map still lacks, the innermost last.
-    open_: list[int] = []
-    left = 1
+    remaining_stack: list[int] = []
+    remaining = 1
     while True:
-        while not left:
-            if not open_:
+        while not remaining:
+            if not remaining_stack:
                 return
-            left = open_.pop()
+            remaining = remaining_stack.pop()
         if position >= end:
             return
-        left -= 1
+        remaining -= 1
         values += 1
         if values > VALUES_MAX:
             raise DecodeError(f"too many values (the limit is {VALUES_MAX})")
-        head = data[position]
-        kind, width, mask = _HEADS[head]
+        first_byte = data[position]
+        kind, width, mask = _FORMAT_TABLE[first_byte]
         position += 1
         if kind == _PLAIN:
             position += width
             continue
-        if width == _IN_HEAD:
-            size = head & mask
+        if width == _SIZE_IN_FIRST_BYTE:
+            size = first_byte & mask
         else:
             size = int.from_bytes(data[position : position + width], "big")
             position += width
@@ -81,7 +81,7 @@ def check_encoded_limits(data: bytes, array_max: int) -> None:
             return
         if kind == _ARRAY and size > array_max:
             raise DecodeError(f"an array has {size} values, but the limit is {array_max}")
-        open_.append(left)
-        left = size if kind == _ARRAY else 2 * size
-        if len(open_) > DEPTH_MAX:
+        remaining_stack.append(remaining)
+        remaining = size if kind == _ARRAY else 2 * size
+        if len(remaining_stack) > DEPTH_MAX:
             raise DecodeError(f"nested more than {DEPTH_MAX} levels deep")

@@ -22,14 +22,14 @@ import msgpack
 import msgspec
 
 from comity.protocol.errors import DecodeError, LocalProtocolError
-from comity.protocol.limits import DEPTH_MAX, INT_MAX, INT_MIN, ITEMS_MAX, STRING_BYTES_MAX
+from comity.protocol.limits import DEPTH_MAX, INT_MAX, INT_MIN, INTENT_PARTITIONS_MAX, STRING_BYTES_MAX
 from comity.protocol.serialization.encoded_size import check_encoded_limits
 
 Value: TypeAlias = "bool | int | str | bytes | list[Any] | dict[str, Any]"
 
 T = TypeVar("T")
 
-_PLAIN_TEXT: Final = STRING_BYTES_MAX // 4
+_SHORT_STRING_CHARS: Final = STRING_BYTES_MAX // 4
 """UTF-8 takes at most four bytes for one code point: a text of fewer characters fits."""
 
 
@@ -57,24 +57,24 @@ def pack(value: Value) -> bytes:
     return packed
 
 
-def encode(form: msgspec.Struct | Value) -> bytes:
+def encode(obj: msgspec.Struct | Value) -> bytes:
     """Write a form, or a plain value, canonically.
 
     Raises:
         LocalProtocolError: the value holds a float, a null, an integer beyond 64 bits signed, a text longer than
             `STRING_BYTES_MAX`, or a map with keys that are not text; or it is nested deeper than `DEPTH_MAX`.
     """
-    plain = _encode_fast(form) if isinstance(form, CanonicalStruct) else None
-    if plain is not None:
-        return plain
-    value = msgspec.to_builtins(form, builtin_types=(bytes,), order="sorted")
+    encoded = _encode_fast(obj) if isinstance(obj, CanonicalStruct) else None
+    if encoded is not None:
+        return encoded
+    value = msgspec.to_builtins(obj, builtin_types=(bytes,), order="sorted")
     problem = _find_value_problem(value, 0)
     if problem is not None:
         raise LocalProtocolError(f"cannot encode value: {problem}")
     return pack(value)
 
 
-def decode_value(data: bytes, bytes_max: int, array_max: int = ITEMS_MAX) -> Value:
+def decode_value(data: bytes, bytes_max: int, array_max: int = INTENT_PARTITIONS_MAX) -> Value:
     """Read one canonical value. `array_max` bounds the length of each array in it.
 
     Raises:
@@ -94,29 +94,29 @@ def _require_canonical(value: Value, data: bytes) -> None:
         raise DecodeError("not canonical: the encoding is not the shortest possible, or a key is duplicated")
 
 
-def decode(data: bytes, form: type[T], bytes_max: int, array_max: int = ITEMS_MAX) -> T:
+def decode(data: bytes, schema: type[T], bytes_max: int, array_max: int = INTENT_PARTITIONS_MAX) -> T:
     """Read one canonical value of the given form.
 
     Raises:
         DecodeError: as `decode_value`; or the value is not of the form; or a field is written although it equals
             its default; or a field named in `critical` is not known here.
     """
-    typed = try_decode_fast(data, form, bytes_max, array_max)
+    typed = try_decode_fast(data, schema, bytes_max, array_max)
     if typed is not None:
         return typed
     value = _unpack(data, bytes_max, array_max)
     try:
         # Without `builtin_types` a base64 text would be accepted for bytes.
-        typed = msgspec.convert(value, form, strict=True, builtin_types=(bytes,))
+        typed = msgspec.convert(value, schema, strict=True, builtin_types=(bytes,))
     except (msgspec.ValidationError, ValueError, TypeError, RecursionError, OverflowError) as exc:
-        raise DecodeError(f"not a {form.__name__}: {exc}") from exc
-    again = msgspec.to_builtins(typed, builtin_types=(bytes,), order="sorted")
-    if pack(again) == data:
+        raise DecodeError(f"not a {schema.__name__}: {exc}") from exc
+    round_tripped = msgspec.to_builtins(typed, builtin_types=(bytes,), order="sorted")
+    if pack(round_tripped) == data:
         # The form has a field for every value, its types are within the model, and the bytes are canonical.
         return typed
     # The data is outside of the model, not canonical, or has fields that this reader does not know.
     _require_canonical(value, data)
-    _compare_known_fields(again, value, form.__name__)
+    _compare_known_fields(round_tripped, value, schema.__name__)
     return typed
 
 
@@ -124,33 +124,35 @@ _decoders: dict[type[Any], msgspec.msgpack.Decoder[Any]] = {}
 """One decoder for each form that was read: making a decoder takes longer than reading."""
 
 
-def _get_decoder(form: type[T]) -> msgspec.msgpack.Decoder[T]:
-    known = _decoders.get(form)
-    if known is None:
-        known = _decoders[form] = msgspec.msgpack.Decoder(form)
-    return known
+def _get_decoder(schema: type[T]) -> msgspec.msgpack.Decoder[T]:
+    decoder = _decoders.get(schema)
+    if decoder is None:
+        decoder = _decoders[schema] = msgspec.msgpack.Decoder(schema)
+    return decoder
 
 
 _encoder = msgspec.msgpack.Encoder(order="sorted")
 
 
-def _encode_fast(form: CanonicalStruct) -> bytes | None:
+def _encode_fast(struct: CanonicalStruct) -> bytes | None:
     """Write a form on a fast path. Return None if it is long, or if a value is not of its field's type.
 
     Most forms take this path; `encode` checks the others fully. The types of fields are within the value model, so a
     form that can be read back is, too. A test checks that both encoders write the same bytes.
     """
     try:
-        data = _encoder.encode(form)
+        data = _encoder.encode(struct)
         if len(data) > STRING_BYTES_MAX:
             return None
-        _get_decoder(type(form)).decode(data)
+        _get_decoder(type(struct)).decode(data)
     except (msgspec.MsgspecError, ValueError, TypeError, RecursionError, OverflowError):
         return None
     return data
 
 
-def try_decode_fast(data: bytes, form: type[T], bytes_max: int, array_max: int = ITEMS_MAX) -> T | None:
+def try_decode_fast(
+    data: bytes, schema: type[T], bytes_max: int, array_max: int = INTENT_PARTITIONS_MAX
+) -> T | None:
     """Read a form on a fast path. Return None if it is long, has unknown fields, or would be written differently.
 
     Most forms take this path. The data is read straight into its type, so nothing is built that the form has no field
@@ -160,7 +162,7 @@ def try_decode_fast(data: bytes, form: type[T], bytes_max: int, array_max: int =
     if len(data) > min(bytes_max, array_max, STRING_BYTES_MAX):
         return None
     try:
-        typed = _get_decoder(form).decode(data)
+        typed = _get_decoder(schema).decode(data)
         return typed if _encoder.encode(typed) == data else None
     except (msgspec.MsgspecError, ValueError, TypeError, RecursionError, OverflowError):
         return None
@@ -231,7 +233,9 @@ def _is_trivially_valid(value: Any) -> bool:
     """Whether a quick check shows that a value is within the model. Most values pass it and need no full check."""
     kind: type[object] = value.__class__
     return (
-        kind is bytes or (kind is str and len(value) < _PLAIN_TEXT) or (kind is int and 0 <= value <= INT_MAX)
+        kind is bytes
+        or (kind is str and len(value) < _SHORT_STRING_CHARS)
+        or (kind is int and 0 <= value <= INT_MAX)
     )
 
 
@@ -248,43 +252,43 @@ def _is_array(value: Any) -> TypeGuard[Sequence[Any]]:
     return isinstance(value, list | tuple)
 
 
-def _compare_known_fields(again: Any, value: Any, where: str) -> None:
+def _compare_known_fields(round_tripped: Any, value: Any, path: str) -> None:
     """Reject written defaults and unknown critical fields; accept other unknown fields.
 
     `again` is the value as this reader understands it; a difference means a field that is unknown here, or
     one that is written although it equals its default.
     """
-    if _is_map(again) and _is_map(value):
+    if _is_map(round_tripped) and _is_map(value):
         for key in value:
-            if key in again:
-                _compare_known_fields(again[key], value[key], f"{where}.{key[:80]}")
-        unknown = {key: item for key, item in value.items() if key not in again}
+            if key in round_tripped:
+                _compare_known_fields(round_tripped[key], value[key], f"{path}.{key[:80]}")
+        unknown = {key: item for key, item in value.items() if key not in round_tripped}
         if unknown:
-            _check_unknown_fields(unknown, value.get("critical", []), where)
+            _check_unknown_fields(unknown, value.get("critical", []), path)
         return
-    if _is_array(again) and _is_array(value):
-        if len(again) != len(value):
-            raise DecodeError(f"{where}: the list is not in canonical form")
-        for left, right in zip(again, value, strict=True):
-            _compare_known_fields(left, right, where)
+    if _is_array(round_tripped) and _is_array(value):
+        if len(round_tripped) != len(value):
+            raise DecodeError(f"{path}: the list is not in canonical form")
+        for left, right in zip(round_tripped, value, strict=True):
+            _compare_known_fields(left, right, path)
         return
-    if again != value:
-        raise DecodeError(f"{where}: the value is not in canonical form")
+    if round_tripped != value:
+        raise DecodeError(f"{path}: the value is not in canonical form")
 
 
-def _check_unknown_fields(unknown: dict[str, Any], critical: Any, where: str) -> None:
+def _check_unknown_fields(unknown: dict[str, Any], critical: Any, path: str) -> None:
     if not _is_array(critical) or not all(isinstance(name, str) for name in critical):
-        raise DecodeError(f"{where}: `critical` must be a list of field names")
+        raise DecodeError(f"{path}: `critical` must be a list of field names")
     # The field `critical` itself is known in every form, even if the form does not declare it.
     names = frozenset(critical) - {"critical"}
     for key, item in unknown.items():
         if key in names:
             raise DecodeError(
-                f"{where}: unsupported critical field {key[:80]!r} (a field marked as critical cannot be"
+                f"{path}: unsupported critical field {key[:80]!r} (a field marked as critical cannot be"
                 " ignored)"
             )
         if item in (0, False, "", b"", [], {}):
-            raise DecodeError(f"{where}: the empty field {key[:80]!r} must be omitted")
+            raise DecodeError(f"{path}: the empty field {key[:80]!r} must be omitted")
 
 
 def split_encoded_values(data: bytes) -> list[bytes]:

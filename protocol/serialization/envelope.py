@@ -217,10 +217,10 @@ def peek_record_id(data: bytes) -> RecordId | None:
 
     None if the fast decoder cannot read the data, or the payload type is unknown. Call `decode_record` then.
     """
-    plain: _EncodedRecord | None = try_decode_fast(data, _ENCODED_RECORD, RECORD_BYTES_MAX)
-    if plain is None:
+    parts: _EncodedRecord | None = try_decode_fast(data, _ENCODED_RECORD, RECORD_BYTES_MAX)
+    if parts is None:
         return None
-    payload_type, header_bytes, _, _ = plain
+    payload_type, header_bytes, _, _ = parts
     return compute_record_id(header_bytes) if payload_type == PAYLOAD_TYPE else None
 
 
@@ -230,9 +230,9 @@ def decode_record(data: bytes) -> SignedRecord:
     Raises:
         DecodeError: malformed, not canonical, over a limit, of an unknown payload type or kind, or with a wrong body.
     """
-    plain: _EncodedRecord | None = try_decode_fast(data, _ENCODED_RECORD, RECORD_BYTES_MAX)
-    if plain is not None and plain[0] == PAYLOAD_TYPE:
-        _, header_bytes, signature_fields, body = plain
+    parts: _EncodedRecord | None = try_decode_fast(data, _ENCODED_RECORD, RECORD_BYTES_MAX)
+    if parts is not None and parts[0] == PAYLOAD_TYPE:
+        _, header_bytes, signature_fields, body = parts
         return assemble_record(
             header_bytes, body or None, tuple(Signature(*fields) for fields in signature_fields)
         )

@@ -75,20 +75,20 @@ Realm: TypeAlias = Annotated[
 ]
 """`production`, or `preview/<name>`, whose outcomes never reach production."""
 
-UNSHOWN: Final = r"\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069"
+UNPRINTABLE_CHARS: Final = r"\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069"
 """Characters that move a cursor or turn the direction of a line (part of a class of a regular expression): the control
 characters C0, DEL and C1, the separators of lines and paragraphs, and the bidi controls of UAX #9. They could make one
 text overwrite the texts that people read beside it."""
-SHOWN: Final = rf"^[^{UNSHOWN}]*\Z"
+PRINTABLE_PATTERN: Final = rf"^[^{UNPRINTABLE_CHARS}]*\Z"
 
-ShortText: TypeAlias = Annotated[str, msgspec.Meta(pattern=SHOWN, max_length=NAME_BYTES_MAX)]
+ShortText: TypeAlias = Annotated[str, msgspec.Meta(pattern=PRINTABLE_PATTERN, max_length=NAME_BYTES_MAX)]
 """Text of a person or a program: any Unicode characters except those in `UNSHOWN`."""
 Code: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[a-z][a-z0-9_]{0,63}\Z")]
 """A stable code of a cause, need, obligation or claim."""
 
 PRODUCTION: Final = "production"
 
-_DOMAIN_OF = re.compile(rf"^(?:spiffe://)?({_MEMBER})(?:/|\Z)")
+_DOMAIN_PREFIX = re.compile(rf"^(?:spiffe://)?({_MEMBER})(?:/|\Z)")
 
 
 def sha256(data: bytes) -> bytes:
@@ -97,15 +97,15 @@ def sha256(data: bytes) -> bytes:
 
 def get_member_id(name: str) -> str:
     """The trust domain that a SPIFFE id or an asset id begins with. Empty if the name begins with no trust domain."""
-    match = _DOMAIN_OF.match(name)
+    match = _DOMAIN_PREFIX.match(name)
     return match.group(1) if match else ""
 
 
-def matches_type(value: object, form: Any) -> bool:
+def matches_type(value: object, value_type: Any) -> bool:
     """Whether a value is a name or a digest of some form, such as `SpiffeId`."""
     try:
         # Without `builtin_types`, a text in base64 would be accepted as bytes.
-        msgspec.convert(value, form, strict=True, builtin_types=(bytes,))
+        msgspec.convert(value, value_type, strict=True, builtin_types=(bytes,))
     except msgspec.ValidationError:
         return False
     return True
@@ -115,15 +115,15 @@ def matches_pattern(pattern: str, asset: str) -> bool:
     """Whether an asset id falls under an `AssetPattern`."""
     if "*" not in pattern:
         return pattern == asset
-    wanted, segments = pattern.split("/"), asset.split("/")
-    if wanted[0] not in ("*", segments[0]):
+    pattern_parts, segments = pattern.split("/"), asset.split("/")
+    if pattern_parts[0] not in ("*", segments[0]):
         return False
-    for index, part in enumerate(wanted[1:], start=1):
+    for index, part in enumerate(pattern_parts[1:], start=1):
         if part == "**":
             return len(segments) > index
         if index >= len(segments) or part not in ("*", segments[index]):
             return False
-    return len(wanted) == len(segments)
+    return len(pattern_parts) == len(segments)
 
 
 def is_pattern_within(inner: str, outer: str) -> bool:
@@ -150,3 +150,7 @@ def are_patterns_overlapping(one: str, other: str) -> bool:
         if first != second and "*" not in (first, second):
             return False
     return len(left) == len(right)
+
+
+# Aliases for the names in earlier releases.
+SHOWN = PRINTABLE_PATTERN

@@ -18,7 +18,12 @@ from typing import Final, Literal, TypeAlias
 
 from comity.protocol.bodies import accountability, execution, governance
 from comity.protocol.decision_inputs import vouchers
-from comity.protocol.limits import ACTUATION_BYTES_MAX, ASK_BODY_BYTES_MAX, BODY_BYTES_MAX, VOTE_BYTES_MAX
+from comity.protocol.limits import (
+    BODY_BYTES_MAX,
+    MATERIALIZATION_BYTES_MAX,
+    VOTE_BYTES_MAX,
+    VOTE_REQUEST_BODY_BYTES_MAX,
+)
 from comity.protocol.pooling.records import Offer, PooledQuery
 from comity.protocol.serialization.encoding import CanonicalStruct
 
@@ -91,14 +96,14 @@ class RecordKind:
         return "governance" if self.is_adverse(outcome) else self.log
 
 
-_EXECUTION: Final = range(32, 64)
+_EXECUTION_KIND_NUMBERS: Final = range(32, 64)
 """The numbers of the execution family."""
 
 
 def _define_kind(
     number: int,
     name: str,
-    form: type[CanonicalStruct],
+    body_type: type[CanonicalStruct],
     polarity: Polarity,
     signer: Signer,
     traits: str = "",
@@ -109,19 +114,19 @@ def _define_kind(
     log: Log | None = None,
 ) -> RecordKind:
     """A row from lists of words. The adverse outcomes come after a bar."""
-    log = log or ("execution" if number in _EXECUTION else "governance")
-    good, _, bad = outcomes.partition("|")
+    log = log or ("execution" if number in _EXECUTION_KIND_NUMBERS else "governance")
+    favorable, _, adverse = outcomes.partition("|")
     return RecordKind(
         number=number,
         name=name,
-        form=form,
+        form=body_type,
         polarity=polarity,
         signer=signer,
         log=log,
         # The state of a coalition rests on governance records. They are never erased, so erasure never changes state.
         erasable=log == "execution",
-        outcomes=frozenset((good + bad).split()),
-        adverse_outcomes=frozenset(bad.split()),
+        outcomes=frozenset((favorable + adverse).split()),
+        adverse_outcomes=frozenset(adverse.split()),
         depends_on=tuple(depends_on.split()),
         bytes_max=bytes_max,
         traits=frozenset(traits.split()),
@@ -168,7 +173,7 @@ _TABLE: Final = (
           outcomes="affirming none | warning contraindicated", depends_on="attestation endorsements"),
     _define_kind(37, "challenge", execution.Challenge, "favourable", "node"),
     _define_kind(38, "ask", execution.VoteRequest, "neutral", "node",
-          depends_on="intent relied", bytes_max=ASK_BODY_BYTES_MAX),
+          depends_on="intent relied", bytes_max=VOTE_REQUEST_BODY_BYTES_MAX),
     _define_kind(39, "vote", execution.Vote, "neutral", "node",
           "shown", depends_on="intent ask adverse", bytes_max=VOTE_BYTES_MAX),
     _define_kind(40, "permit", execution.Permit, "favourable", "node", "shown", depends_on="intent ask votes"),
@@ -176,7 +181,7 @@ _TABLE: Final = (
     _define_kind(42, "start", execution.Start, "neutral", "node", depends_on="intent permit"),
     _define_kind(43, "actuation", execution.MaterializationRecord, "by_outcome", "node",
           "shown never_pruned", outcomes="staged promoted | rolled_back quarantined",
-          depends_on="intent permit start inputs transitions attestation", bytes_max=ACTUATION_BYTES_MAX),
+          depends_on="intent permit start inputs transitions attestation", bytes_max=MATERIALIZATION_BYTES_MAX),
     _define_kind(44, "verification", execution.Verification, "by_outcome", "any",
           "submitted read_later revocable lapses", outcomes="passed | failed"),
     # A transition changes the owners of data for every member that uses the data, so every member holds it.
@@ -193,7 +198,7 @@ _TABLE: Final = (
 
 KINDS: Final = MappingProxyType({kind.name: kind for kind in _TABLE})
 """Every kind by its name."""
-KIND_OF: Final = MappingProxyType({kind.form: kind.name for kind in _TABLE})
+KIND_BY_BODY_TYPE: Final = MappingProxyType({kind.form: kind.name for kind in _TABLE})
 """The name of every kind, by the form of its body."""
 
 

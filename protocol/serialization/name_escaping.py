@@ -1,7 +1,7 @@
 """Parses the names and patterns of assets (`AssetName`), and escapes the names of assets and columns for records.
 
 Records name assets in ASCII, so that no two names look alike, and columns without invisible characters. Any other
-character is escaped, and `assets_as_written` and `column_as_written` restore it. Every name that a record can hold
+character is escaped, and `unescape_asset_names` and `unescape_column_name` restore it. Every name that a record can hold
 stays as it is.
 
 Spec: docs/spec/names.md section 8.
@@ -18,14 +18,16 @@ from typing import Final, NamedTuple
 import msgspec
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.identifiers import UNSHOWN, AssetPattern
+from comity.protocol.serialization.identifiers import UNPRINTABLE_CHARS, AssetPattern
 
-_PART: Final = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9._-]*[A-Za-z0-9_])?")
-_MARK: Final = "_u-"
+_UNESCAPED_SEGMENT: Final = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9._-]*[A-Za-z0-9_])?")
+_ESCAPE_PREFIX: Final = "_u-"
 _ESCAPED: Final = re.compile(r"(?<![A-Za-z0-9._-])_u-([A-Za-z0-9_-]+)_(?![A-Za-z0-9._-])")
-_UNSEEN: Final = re.compile(f"[{UNSHOWN}]|_(?=x[0-9A-F]{{4}}_)")
+_COLUMN_CHARS_TO_ESCAPE: Final = re.compile(f"[{UNPRINTABLE_CHARS}]|_(?=x[0-9A-F]{{4}}_)")
 _ESCAPED_CHARACTER: Final = re.compile(r"_x([0-9A-F]{4})_")
-_NOT_IN_TERMS: Final = re.compile(r"[^!#-'*+\--:<>-\[\]-~\U00010000-\U0010FFFF]|\A-?[0-9](?=[0-9]*\Z)")
+_RULE_CHARS_TO_ESCAPE: Final = re.compile(
+    r"[^!#-'*+\--:<>-\[\]-~\U00010000-\U0010FFFF]|\A-?[0-9](?=[0-9]*\Z)"
+)
 """Characters that a rule cannot have in the value of a term. A value of digits alone would be a number."""
 _VOWEL_SOUND: Final = re.compile(r"[aio]|e(?!u)|u(?![a-z][aeiou]|[iu])", re.IGNORECASE)
 
@@ -48,18 +50,20 @@ class AssetName(msgspec.Struct, frozen=True):
         return cls(member, path)
 
     @classmethod
-    def from_user_input(cls, text: str, own: str = "", domains: Container[str] | None = None) -> AssetName:
-        """Parse a name as people write it. It belongs to `own`, unless it has a member (`has_member`)."""
-        spelled = escape_asset_name(text)
-        return cls.from_id(spelled) if has_member_prefix(text, domains) else cls(own, spelled)
+    def from_user_input(
+        cls, text: str, own_member: str = "", domains: Container[str] | None = None
+    ) -> AssetName:
+        """Parse a name as people write it. It belongs to `own`, unless it has a member (`has_member_prefix`)."""
+        escaped = escape_asset_name(text)
+        return cls.from_id(escaped) if has_member_prefix(text, domains) else cls(own_member, escaped)
 
     @classmethod
-    def from_user_pattern(cls, text: str, own: str, domains: Collection[str] = ()) -> AssetName:
+    def from_user_pattern(cls, text: str, own_member: str, domains: Collection[str] = ()) -> AssetName:
         """Parse a pattern as people write it. `*` and `own` count as members, beside the known `domains`."""
-        spelled = escape_asset_pattern(text)
-        if has_member_prefix(text, ("*", own, *domains)) or (not domains and has_member_prefix(text)):
-            return cls.from_id(spelled)
-        return cls(own, spelled)
+        escaped = escape_asset_pattern(text)
+        if has_member_prefix(text, ("*", own_member, *domains)) or (not domains and has_member_prefix(text)):
+            return cls.from_id(escaped)
+        return cls(own_member, escaped)
 
     @property
     def id(self) -> str:
@@ -81,9 +85,9 @@ class AssetName(msgspec.Struct, frozen=True):
         """The parts of the path as people wrote them."""
         return split_asset_name(self.unescaped_path)
 
-    def to_relative_name(self, own: str) -> str:
+    def to_relative_name(self, own_member: str) -> str:
         """The path of an asset of `own`, and the id of any other asset."""
-        return self.path if self.member == own else self.id
+        return self.path if self.member == own_member else self.id
 
 
 class AssetPartitionKey(NamedTuple):
@@ -160,15 +164,15 @@ def qualify_asset_pattern(
 
 
 def _escape_segment(part: str) -> str:
-    if part in ("", "*", "**") or _PART.fullmatch(part):
+    if part in ("", "*", "**") or _UNESCAPED_SEGMENT.fullmatch(part):
         return part
     encoded = urlsafe_b64encode(part.encode(errors="surrogatepass")).decode().rstrip("=")
-    return f"{_MARK}{encoded}_"
+    return f"{_ESCAPE_PREFIX}{encoded}_"
 
 
 def unescape_asset_names(text: str) -> str:
     """The text with the names of assets as people wrote them."""
-    return _ESCAPED.sub(_unescape_segment, text) if _MARK in text else text
+    return _ESCAPED.sub(_unescape_segment, text) if _ESCAPE_PREFIX in text else text
 
 
 def quote_asset_for_shell(name: str) -> str:
@@ -176,8 +180,8 @@ def quote_asset_for_shell(name: str) -> str:
 
     No escape is left in it: restored later, within the command, it could end the word.
     """
-    written = unescape_asset_names(name)
-    return shlex.quote(name) if written == name else quote_asset_for_shell(written)
+    unescaped = unescape_asset_names(name)
+    return shlex.quote(name) if unescaped == name else quote_asset_for_shell(unescaped)
 
 
 def _unescape_segment(match: re.Match[str]) -> str:
@@ -193,12 +197,12 @@ def _unescape_segment(match: re.Match[str]) -> str:
 
 def escape_column_name(name: str) -> str:
     """A column's name as records hold it: a line break, say, is `_x000A_`, as spreadsheets write it."""
-    return _UNSEEN.sub(lambda match: f"_x{ord(match[0]):04X}_", name)
+    return _COLUMN_CHARS_TO_ESCAPE.sub(lambda match: f"_x{ord(match[0]):04X}_", name)
 
 
 def escape_column_for_rule(name: str) -> str:
     """A column's name as a rule names it: `Fälle` as in `min_count(column=F_x00E4_lle, least=5)`."""
-    return _NOT_IN_TERMS.sub(
+    return _RULE_CHARS_TO_ESCAPE.sub(
         lambda match: "".join(f"_x{ord(character):04X}_" for character in match[0]), escape_column_name(name)
     )
 

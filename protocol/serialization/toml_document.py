@@ -42,11 +42,11 @@ POLICY: Final = "a policy file"
 ROOTS: Final = "a roots file"
 TAXONOMY: Final = "a taxonomy file"
 SETTINGS: Final = "a node settings file"
-_ROOTS: Final = frozenset({"coalition", "epoch_number", "epoch"})
-_KEYS_OF_KINDS: Final[tuple[tuple[str, frozenset[str]], ...]] = (
+_ROOTS_KEYS: Final = frozenset({"coalition", "epoch_number", "epoch"})
+_KEYS_BY_FILE_KIND: Final[tuple[tuple[str, frozenset[str]], ...]] = (
     (CARD, frozenset({"organization_key", "node_key"})),
     (COALITION, frozenset({"members", "records", "draft"})),
-    (ROOTS, _ROOTS),
+    (ROOTS, _ROOTS_KEYS),
     (TAXONOMY, frozenset({"classes"})),
     (POLICY, frozenset({"rules", "assets", "purposes", "tables"})),
     (SETTINGS, frozenset({"listen"})),
@@ -54,10 +54,10 @@ _KEYS_OF_KINDS: Final[tuple[tuple[str, frozenset[str]], ...]] = (
 """Keys that only files of one kind have. A coalition file also has all keys of a roots file."""
 
 _BYTE_ORDER_MARK: Final = b"\xef\xbb\xbf"
-_SHOWN_MAX: Final = 80
+_DISPLAY_CHARS_MAX: Final = 80
 _AT_LINE: Final = re.compile(r" \(at (?:line (\d+), column (\d+)|(end of document))\)$")
 _KEY: Final = re.compile(r"\s*(?:\[\[?\s*)?([A-Za-z0-9_.\"-]{1,80})\s*(?:=|\])")
-_TWICE: Final = ("Cannot overwrite a value", "Cannot declare", "Cannot mutate")
+_DUPLICATE_KEY_ERRORS: Final = ("Cannot overwrite a value", "Cannot declare", "Cannot mutate")
 """The errors of `tomllib` for a key or a table that the file already has."""
 _TOKEN: Final = re.compile(
     r'''"""(?:[^"\\]+|\\.|"(?!""))*"{3,5}|\'\'\'(?:[^']+|'(?!''))*'{3,5}'''
@@ -76,20 +76,20 @@ class TomlFormat:
         read: makes the value, or raises ValueError or DecodeError. Without it, msgspec reads the type of the field.
     """
 
-    wanted: str
-    read: Callable[[Any], Any] | None = None
+    description: str
+    parse: Callable[[Any], Any] | None = None
 
     @staticmethod
-    def from_annotation(form: Any) -> TomlFormat:
+    def from_annotation(schema: Any) -> TomlFormat:
         """The way in which values of an annotated type are written."""
-        return next((arg for arg in get_args(form) if isinstance(arg, TomlFormat)), TomlFormat(""))
+        return next((arg for arg in get_args(schema) if isinstance(arg, TomlFormat)), TomlFormat(""))
 
 
 @dataclass(frozen=True, slots=True)
 class Field:
     """A key of a table: the type of its value, as for `TomlDocument.read`, and whether the key is required."""
 
-    form: Any
+    value_type: Any
     required: bool = False
 
 
@@ -131,23 +131,23 @@ class TomlDocument:
 
     def format_key(self, key: KeyPath) -> str:
         """A key as people read it: `members[1].nodes[0].key`."""
-        parts = (f"[{part}]" if isinstance(part, int) else f".{part:.{_SHOWN_MAX}}" for part in key)
+        parts = (f"[{part}]" if isinstance(part, int) else f".{part:.{_DISPLAY_CHARS_MAX}}" for part in key)
         return "".join(parts).removeprefix(".")
 
-    def require_kind(self, wanted: str) -> None:
+    def require_kind(self, expected_kind: str) -> None:
         """Check that the file is not clearly a file of another kind. Its reader checks the rest.
 
         Raises:
             ConfigError: the file is of another kind, which the message names.
         """
-        kinds = [kind for kind, keys in _KEYS_OF_KINDS if keys & self.values.keys()]
-        if ROOTS in kinds and (COALITION in kinds or not self.values.keys() >= _ROOTS):
+        kinds = [kind for kind, keys in _KEYS_BY_FILE_KIND if keys & self.values.keys()]
+        if ROOTS in kinds and (COALITION in kinds or not self.values.keys() >= _ROOTS_KEYS):
             kinds.remove(ROOTS)
         # A file with keys of several kinds may be a wrong file of this kind: its reader names the key and its line.
-        if kinds and wanted not in kinds:
-            raise ConfigError(f"{self.source}: expected {wanted}, but this is {kinds[0]}.")
+        if kinds and expected_kind not in kinds:
+            raise ConfigError(f"{self.source}: expected {expected_kind}, but this is {kinds[0]}.")
 
-    def read(self, form: Any, key: KeyPath = (), value: Any = None) -> Any:
+    def read(self, schema: Any, key: KeyPath = (), value: Any = None) -> Any:
         """Read a value, and everything in it, by its type.
 
         Args:
@@ -159,18 +159,18 @@ class TomlDocument:
             ConfigError: a key is unknown or missing, or a value does not fit.
         """
         value = value if key else self.values
-        if isinstance(form, Mapping):
-            return self._read_table(cast("Mapping[str, Field]", form), key, value)
-        if fields := get_toml_fields(form):
-            return form(**self._read_table(fields, key, value))
-        parts = get_args(form)
-        if get_origin(form) is Mapping:
+        if isinstance(schema, Mapping):
+            return self._read_table(cast("Mapping[str, Field]", schema), key, value)
+        if fields := get_toml_fields(schema):
+            return schema(**self._read_table(fields, key, value))
+        parts = get_args(schema)
+        if get_origin(schema) is Mapping:
             return {
                 self.read(parts[0], (*key, name), name): self.read(parts[1], (*key, name), part)
                 for name, part in self._require_table(key, value).items()
             }
-        how = TomlFormat.from_annotation(form)
-        plain = parts[0] if how.wanted and how.read is None else form
+        toml_format = TomlFormat.from_annotation(schema)
+        plain = parts[0] if toml_format.description and toml_format.parse is None else schema
         if get_origin(plain) is tuple and get_toml_fields(element := get_args(plain)[0]):
             if not isinstance(value, list):
                 heading = ".".join(part for part in key if isinstance(part, str))
@@ -178,18 +178,20 @@ class TomlDocument:
             tables = enumerate(cast("Sequence[Any]", value))
             return tuple(self.read(element, (*key, index), table) for index, table in tables)
         try:
-            return msgspec.convert(value, form) if how.read is None else how.read(value)
+            return msgspec.convert(value, schema) if toml_format.parse is None else toml_format.parse(value)
         except (ValueError, DecodeError) as exc:
             raise self.build_error(
-                key, _format_value_error(exc, value, how.wanted, get_args(parts[0]))
+                key, _format_value_error(exc, value, toml_format.description, get_args(parts[0]))
             ) from exc
 
     def _read_table(self, fields: Mapping[str, Field], key: KeyPath, value: Any) -> dict[str, Any]:
         table = self._require_table(key, value)
         known = {name: part for name, part in table.items() if name in fields}
-        read = {name: self.read(fields[name].form, (*key, name), part) for name, part in known.items()}
+        values = {
+            name: self.read(fields[name].value_type, (*key, name), part) for name, part in known.items()
+        }
         self._validate_table_keys(fields, key, table, {})
-        return read
+        return values
 
     def _require_table(self, key: KeyPath, value: Any) -> dict[str, Any]:
         if not isinstance(value, dict):
@@ -197,7 +199,11 @@ class TomlDocument:
         return cast("dict[str, Any]", value)
 
     def _validate_table_keys(
-        self, fields: Mapping[str, Field], key: KeyPath, table: Mapping[str, Any], wanted: Mapping[str, str]
+        self,
+        fields: Mapping[str, Field],
+        key: KeyPath,
+        table: Mapping[str, Any],
+        descriptions: Mapping[str, str],
     ) -> None:
         """Check that a table has all required keys and no unknown one."""
         for name in table:
@@ -205,11 +211,13 @@ class TomlDocument:
                 raise self.build_unknown_key_error((*key, name), tuple(fields))
         for name, field in fields.items():
             if field.required and name not in table:
-                description = TomlFormat.from_annotation(field.form).wanted or wanted.get(name)
+                description = TomlFormat.from_annotation(field.value_type).description or descriptions.get(
+                    name
+                )
                 expected = f"; expected {description}" if description else ""
                 raise self.build_error((*key, name), f"required key is missing{expected}")
 
-    def convert(self, form: type[T], wanted: Mapping[str, str]) -> T:
+    def convert(self, schema: type[T], descriptions: Mapping[str, str]) -> T:
         """Read the whole file by a schema.
 
         Args:
@@ -220,27 +228,27 @@ class TomlDocument:
             ConfigError: a key is unknown or missing, or a value does not fit.
         """
         try:
-            return msgspec.convert(self.values, form)
+            return msgspec.convert(self.values, schema)
         except msgspec.ValidationError as exc:
-            raise self._build_schema_error((), self.values, form, wanted, str(exc)) from exc
+            raise self._build_schema_error((), self.values, schema, descriptions, str(exc)) from exc
 
     def _build_schema_error(
-        self, key: KeyPath, value: Any, form: Any, wanted: Mapping[str, str], problem: str
+        self, key: KeyPath, value: Any, schema: Any, descriptions: Mapping[str, str], problem: str
     ) -> ConfigError:
         """The error for the innermost part of a value that does not fit."""
-        forms = get_args(form) if get_origin(form) in (Union, UnionType) else (form,)
-        tables = filter(None, map(get_toml_fields, forms if isinstance(value, dict) else ()))
+        schemas = get_args(schema) if get_origin(schema) in (Union, UnionType) else (schema,)
+        tables = filter(None, map(get_toml_fields, schemas if isinstance(value, dict) else ()))
         fields: Mapping[str, Field] = next(tables, dict[str, Field]())
         if fields:
-            self._validate_table_keys(fields, key, cast("dict[str, Any]", value), wanted)
-        for name, part, part_form in _iter_child_values(value, form):
+            self._validate_table_keys(fields, key, cast("dict[str, Any]", value), descriptions)
+        for name, part, part_schema in _iter_child_values(value, schema):
             try:
-                msgspec.convert(part, part_form)
+                msgspec.convert(part, part_schema)
             except msgspec.ValidationError as exc:
                 if name in fields:
                     # The user chooses the names inside of a field, so the description of the field applies to them.
-                    problem = f"expected {wanted[str(name)]}" if name in wanted else str(exc)
-                return self._build_schema_error((*key, name), part, part_form, wanted, problem)
+                    problem = f"expected {descriptions[str(name)]}" if name in descriptions else str(exc)
+                return self._build_schema_error((*key, name), part, part_schema, descriptions, problem)
         return self.build_error(key, problem.partition(" - at `")[0])
 
     def list_header_lines(self) -> list[int]:
@@ -249,10 +257,12 @@ class TomlDocument:
 
     def find_key_line(self, key: KeyPath) -> int | None:
         """The line of a key, or of the table that it would be in. None if that is the top of the file."""
-        whole, begun = _index_key_lines(self.text)
-        if key in begun:
-            return begun[key]
-        return next((whole[key[:n]] for n in range(len(key) - 1, 0, -1) if key[:n] in whole), None)
+        exact_lines, prefix_lines = _index_key_lines(self.text)
+        if key in prefix_lines:
+            return prefix_lines[key]
+        return next(
+            (exact_lines[key[:n]] for n in range(len(key) - 1, 0, -1) if key[:n] in exact_lines), None
+        )
 
 
 def parse_toml(text: str | bytes, bytes_max: int, source: str) -> TomlDocument:
@@ -279,8 +289,8 @@ def set_toml_value(document: TomlDocument, key: str | KeyPath, value: str) -> st
 
     A key below the top has to be there already, in a line of its own.
     """
-    place = (key,) if isinstance(key, str) else key
-    line, lines, key = document.find_key_line(place), document.text.split("\n"), str(place[-1])
+    key_path = (key,) if isinstance(key, str) else key
+    line, lines, key = document.find_key_line(key_path), document.text.split("\n"), str(key_path[-1])
     if line is None:
         return f"{key} = {value}\n{document.text}"
     above, rest, depth = lines[: line - 1], "\n".join(lines[line - 1 :]), 0
@@ -344,8 +354,12 @@ def decode_text(data: bytes, source: str) -> str:
 
 def suggest_closest_name(name: str, known: Sequence[str]) -> str:
     """The known name that was probably meant, or all known names."""
-    near = difflib.get_close_matches(name, known, n=1)
-    return f"did you mean {near[0]}?" if near else f"valid choices: {', '.join(known) or 'none'}"
+    close_matches = difflib.get_close_matches(name, known, n=1)
+    return (
+        f"did you mean {close_matches[0]}?"
+        if close_matches
+        else f"valid choices: {', '.join(known) or 'none'}"
+    )
 
 
 def _format_syntax_error(problem: str, text: str, source: str) -> str:
@@ -358,27 +372,27 @@ def _format_syntax_error(problem: str, text: str, source: str) -> str:
     key = _KEY.match(lines[number - 1])
     where = f"{source}:{number}: " + (f"{key[1]}: " if key is not None else "")
     reason = problem.removesuffix(at[0])
-    if reason.startswith(_TWICE):
+    if reason.startswith(_DUPLICATE_KEY_ERRORS):
         return f"{where}defined more than once in this file: {reason}"
     if at[3]:
         return f"{where}invalid TOML: {reason} at the end of the file. The file may be truncated."
-    sign = lines[number - 1][int(at[2]) - 1 : int(at[2])]
+    symbol = lines[number - 1][int(at[2]) - 1 : int(at[2])]
     # Typographic quotes and spaces look like those of TOML.
-    shown = "" if sign.isascii() else f" at the character {sign!a}"
-    return f"{where}invalid TOML: {reason}{shown} (column {at[2]})"
+    character_hint = "" if symbol.isascii() else f" at the character {symbol!a}"
+    return f"{where}invalid TOML: {reason}{character_hint} (column {at[2]})"
 
 
 @lru_cache(maxsize=1)
 def _index_key_lines(text: str) -> tuple[dict[KeyPath, int], dict[KeyPath, int]]:
     """The first line of each place, and the first line of each key that a place is or lies in."""
-    whole: dict[KeyPath, int] = {}
-    begun: dict[KeyPath, int] = {}
-    for line, place in _iter_key_paths(text):
-        whole.setdefault(place, line)
-        for end in range(1, len(place) + 1):
+    exact_lines: dict[KeyPath, int] = {}
+    prefix_lines: dict[KeyPath, int] = {}
+    for line, key_path in _iter_key_paths(text):
+        exact_lines.setdefault(key_path, line)
+        for end in range(1, len(key_path) + 1):
             # `a.b = 1` is a place of `a`, too, and an inline table is a place of everything in it.
-            begun.setdefault(place[:end], line)
-    return whole, begun
+            prefix_lines.setdefault(key_path[:end], line)
+    return exact_lines, prefix_lines
 
 
 def _iter_key_paths(text: str) -> Iterator[tuple[int, KeyPath]]:
@@ -401,14 +415,14 @@ def _iter_statements(text: str) -> Iterator[tuple[int, str]]:
     """The line and the text of every table header, and of every key up to its value."""
     line, begin, end, depth = 1, 0, 0, 0
     for token in _TOKEN.finditer(text + "\n"):
-        sign = token[0]
-        if sign in ("[", "{"):
+        symbol = token[0]
+        if symbol in ("[", "{"):
             depth += 1
-        elif sign in ("]", "}"):
+        elif symbol in ("]", "}"):
             depth -= 1
-        elif sign == "=" and not depth and end <= begin:
+        elif symbol == "=" and not depth and end <= begin:
             end = token.start()
-        elif sign == "\n" and not depth:
+        elif symbol == "\n" and not depth:
             yield line, f"{text[begin:end]} = 0" if end > begin else text[begin : token.start()]
             line += text.count("\n", begin, token.end())
             begin = end = token.end()
@@ -439,46 +453,52 @@ def _insert_array_indices(names: KeyPath, counts: dict[KeyPath, int]) -> KeyPath
 
 
 @lru_cache
-def get_toml_fields(form: Any) -> Mapping[str, Field]:
+def get_toml_fields(schema: Any) -> Mapping[str, Field]:
     """The keys of the table that a dataclass or a struct is read from. Other types have none."""
-    if not (isinstance(form, type) and (is_dataclass(form) or issubclass(form, msgspec.Struct))):
+    if not (isinstance(schema, type) and (is_dataclass(schema) or issubclass(schema, msgspec.Struct))):
         return {}
-    forms = get_type_hints(form, include_extras=True)
-    fields = signature(form).parameters.values()
-    return {field.name: Field(forms[field.name], field.default is Parameter.empty) for field in fields}
+    schemas = get_type_hints(schema, include_extras=True)
+    fields = signature(schema).parameters.values()
+    return {field.name: Field(schemas[field.name], field.default is Parameter.empty) for field in fields}
 
 
-def _format_value_error(exc: Exception, value: Any, wanted: str, choices: Sequence[Any]) -> str:
+def _format_value_error(exc: Exception, value: Any, description: str, choices: Sequence[Any]) -> str:
     """Say what is wrong with a value, what is allowed, and which of the `choices` was probably meant."""
     if isinstance(exc, DecodeError):
-        return f"expected {wanted}: {exc}"
-    if str(exc).removeprefix("not ") in wanted:
-        return f"expected {wanted}"
+        return f"expected {description}: {exc}"
+    if str(exc).removeprefix("not ") in description:
+        return f"expected {description}"
     if not isinstance(exc, msgspec.ValidationError):
         # The error of an address says how to write it.
-        repeats = wanted in str(exc) or str(exc).rpartition("; expected ")[2] in wanted
-        return str(exc) if repeats else f"{str(exc).removesuffix('.')}; expected {wanted}"
-    near = difflib.get_close_matches(str(value), [name for name in choices if isinstance(name, str)], n=1)
+        repeats = description in str(exc) or str(exc).rpartition("; expected ")[2] in description
+        return str(exc) if repeats else f"{str(exc).removesuffix('.')}; expected {description}"
+    close_matches = difflib.get_close_matches(
+        str(value), [name for name in choices if isinstance(name, str)], n=1
+    )
     # The schema's message about a pattern does not help people.
-    return f"expected {wanted}, got {value!r:.{_SHOWN_MAX}}" + (f"; did you mean {near[0]}?" if near else "")
+    return f"expected {description}, got {value!r:.{_DISPLAY_CHARS_MAX}}" + (
+        f"; did you mean {close_matches[0]}?" if close_matches else ""
+    )
 
 
-def _iter_child_values(value: Any, form: Any) -> Iterator[tuple[str | int, Any, Any]]:
+def _iter_child_values(value: Any, schema: Any) -> Iterator[tuple[str | int, Any, Any]]:
     """The parts of a table or an array, each with its name or index and its form."""
-    if get_origin(form) is Annotated:
-        form = get_args(form)[0]
-    if get_origin(form) in (Union, UnionType):
-        for alternative in get_args(form):
+    if get_origin(schema) is Annotated:
+        schema = get_args(schema)[0]
+    if get_origin(schema) in (Union, UnionType):
+        for alternative in get_args(schema):
             yield from _iter_child_values(value, alternative)
     elif isinstance(value, dict):
         parts = cast("dict[str, Any]", value)
         yield from (
-            (name, parts[name], field.form) for name, field in get_toml_fields(form).items() if name in parts
+            (name, parts[name], field.value_type)
+            for name, field in get_toml_fields(schema).items()
+            if name in parts
         )
-        if get_origin(form) is dict:
-            name_form, part_form = get_args(form)
+        if get_origin(schema) is dict:
+            name_schema, part_schema = get_args(schema)
             for name, part in parts.items():
-                yield name, name, name_form
-                yield name, part, part_form
-    elif isinstance(value, list) and get_origin(form) is tuple:
-        yield from ((i, part, get_args(form)[0]) for i, part in enumerate(cast("Sequence[Any]", value)))
+                yield name, name, name_schema
+                yield name, part, part_schema
+    elif isinstance(value, list) and get_origin(schema) is tuple:
+        yield from ((i, part, get_args(schema)[0]) for i, part in enumerate(cast("Sequence[Any]", value)))

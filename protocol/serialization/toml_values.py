@@ -17,11 +17,11 @@ import msgspec
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
 
-DATE: Final = "a UTC timestamp in whole seconds, such as 2026-03-01T12:00:00Z"
-DIGEST: Final = f"{2 * DIGEST_BYTES} lowercase hex digits"
-KEY: Final = '{ suite = "ed25519", public = "64 hex digits" }'
+DATE_DESCRIPTION: Final = "a UTC timestamp in whole seconds, such as 2026-03-01T12:00:00Z"
+DIGEST_DESCRIPTION: Final = f"{2 * DIGEST_BYTES} lowercase hex digits"
+KEY_DESCRIPTION: Final = '{ suite = "ed25519", public = "64 hex digits" }'
 _DIGEST: Final = re.compile(f"[0-9a-f]{{{2 * DIGEST_BYTES}}}")
-_START: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def quote_toml_string(text: str) -> str:
@@ -54,7 +54,7 @@ def format_toml_value(value: Any) -> str:
 
 def format_utc_timestamp(seconds: int) -> str:
     """An offset date-time in UTC of whole seconds since 1970."""
-    return (_START + timedelta(seconds=seconds)).strftime("%Y-%m-%dT%H:%M:%SZ")
+    return (_UNIX_EPOCH + timedelta(seconds=seconds)).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def to_unix_seconds(value: object) -> int:
@@ -64,8 +64,8 @@ def to_unix_seconds(value: object) -> int:
         ValueError: the value is not a date-time in UTC, in whole seconds, from 1970 on.
     """
     if not isinstance(value, datetime) or value.utcoffset() != timedelta(0) or value.microsecond:
-        raise ValueError(f"not {DATE}")
-    seconds = (value - _START) // timedelta(seconds=1)
+        raise ValueError(f"not {DATE_DESCRIPTION}")
+    seconds = (value - _UNIX_EPOCH) // timedelta(seconds=1)
     if seconds < 0:
         raise ValueError("the date is before 1970")
     return seconds
@@ -74,7 +74,7 @@ def to_unix_seconds(value: object) -> int:
 def parse_hex_digest(value: object) -> bytes:
     """The digest that a string writes exactly as `bytes.hex` does. Raises `ValueError` for any other value."""
     if not isinstance(value, str) or not _DIGEST.fullmatch(value):
-        raise ValueError(f"not {DIGEST}")
+        raise ValueError(f"not {DIGEST_DESCRIPTION}")
     return bytes.fromhex(value)
 
 
@@ -85,5 +85,5 @@ class _TomlPublicKey(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 def parse_public_key(value: object) -> PublicKey:
     """The public key that a table writes as `KEY` shows it. Raises `ValueError` for any other value."""
-    written = msgspec.convert(value, _TomlPublicKey)
-    return msgspec.convert({"suite": written.suite, "value": bytes.fromhex(written.public)}, PublicKey)
+    toml_key = msgspec.convert(value, _TomlPublicKey)
+    return msgspec.convert({"suite": toml_key.suite, "value": bytes.fromhex(toml_key.public)}, PublicKey)

@@ -40,14 +40,16 @@ class VerifiedRecord(DecodedRecord[B_co]):
     def is_adverse(self) -> bool:
         return self.record.kind.is_adverse(self.record.header.outcome)
 
-    def as_type(self, form: type[B]) -> VerifiedRecord[B]:
+    def as_type(self, body_type: type[B]) -> VerifiedRecord[B]:
         """The same record, for a caller that knows its kind from an earlier check.
 
         Raises:
             LocalProtocolError: it is of another kind.
         """
-        if not has_body_type(self, form):
-            raise LocalProtocolError(f"expected {form.__name__}, got a record of kind {self.header.kind}")
+        if not has_body_type(self, body_type):
+            raise LocalProtocolError(
+                f"expected {body_type.__name__}, got a record of kind {self.header.kind}"
+            )
         return self
 
 
@@ -56,15 +58,15 @@ AnyRecord: TypeAlias = VerifiedRecord[CanonicalStruct]
 Decision: TypeAlias = VerifiedRecord[Permit | Refusal]
 
 
-def has_body_type(record: AnyRecord | None, form: type[B]) -> TypeGuard[VerifiedRecord[B]]:
+def has_body_type(record: AnyRecord | None, body_type: type[B]) -> TypeGuard[VerifiedRecord[B]]:
     """Whether there is a record, and its body has the form of a kind."""
-    return record is not None and isinstance(record.body, form)
+    return record is not None and isinstance(record.body, body_type)
 
 
 def is_decision(record: AnyRecord | None) -> TypeGuard[Decision]:
     return record is not None and isinstance(record.body, Permit | Refusal)
 
 
-def filter_by_body_type(form: type[B], records: Iterable[AnyRecord | None]) -> list[VerifiedRecord[B]]:
+def filter_by_body_type(body_type: type[B], records: Iterable[AnyRecord | None]) -> list[VerifiedRecord[B]]:
     """The records of one kind among some records, in their order."""
-    return [record for record in records if has_body_type(record, form)]
+    return [record for record in records if has_body_type(record, body_type)]

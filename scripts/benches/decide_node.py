@@ -53,7 +53,7 @@ class BenchNode:
         identity = NodeIdentity(self.name, f"spiffe://{self.name}/node/n1", organization.node)
         store = Store(directory / f"{index}.sqlite3")
         metrics = Metrics()
-        store.committed = metrics.commit_seconds.observe
+        store.on_commit = metrics.commit_seconds.observe
         self.core = InstrumentedCore(
             metrics, identity, store, SystemClock(), ENGINES, (organization.epoch,), callbacks=DENY_ALL
         )
@@ -111,10 +111,10 @@ class BenchNode:
         await changed.wait()
         took = time.perf_counter() - began
         tracked = self.core.requester.get_tracked_intent(record.id)
-        if tracked is None or tracked.standing != "permitted":
+        if tracked is None or tracked.status != "permitted":
             why = tracked.causes if tracked else "no such intent"
             raise SystemExit(
-                f"not permitted: {tracked.standing if tracked else ''} {why} {tracked and tracked.declined}"
+                f"not permitted: {tracked.status if tracked else ''} {why} {tracked and tracked.declined}"
             )
         await self.service.wait_until_idle()
         return took

@@ -164,7 +164,7 @@ class Hierarchy:
             border, now = Border(lower.world, self.top.world, lower.first), int(self.top.network.now)
             crossing, wanted = border.crossing(lower.pooled, asset="shared/forged")
             (collection,) = border.carrier.plan_vouchers(border.carrier.check_crossings([wanted], now), now)
-            border.fill(collection, now).words.popitem()
+            border.fill(collection, now).signatures.popitem()
             self.top.world.tell(*border.carrier.assemble_voucher(collection, now))
             intent = border.intent(crossing, asset="shared/forged")
             if self.top.network.decide(intent, ("permitted", "deferred")).permit is not None:

@@ -155,7 +155,7 @@ class Network(Simulation):
         for _ in range(TRIES_MAX):
             self.run(self.now + WAIT_S)
             tracked = self.world[name].requester.get_tracked_intent(intent.id)
-            if tracked is not None and tracked.standing in until:
+            if tracked is not None and tracked.status in until:
                 return tracked
             if tracked is None or not tracked.is_active():
                 raise SystemExit(f"a step of {name} was not permitted: {tracked and tracked.causes}")

@@ -39,7 +39,7 @@ from comity.node.node_dir.node_directory import NODE_KEY, NodeDirectory
 from comity.node.store.log_tree import LogTree
 from comity.node.store.queries import Store
 from comity.node.store.state_rows import CheckpointRow
-from comity.node.store.tables import WITH_LOG
+from comity.node.store.tables import SCHEMA_WITH_MERKLE_LOG
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 from houses import short_folder
 from older_stores import make_older, sql
@@ -164,7 +164,7 @@ def upgrade(coalition: Coalition, before: Path | None) -> Taken:
         "FROM pragma_page_count, pragma_freelist_count, pragma_page_size"
     )
     ((count,),), ((with_log,),) = sql(store, "SELECT count(*) FROM leaves"), sql(store, used)
-    make_older(store, WITH_LOG - 1)
+    make_older(store, SCHEMA_WITH_MERKLE_LOG - 1)
     taken = Taken(bytes_per_record=[(with_log - sql(store, used)[0][0]) / count])
     if before is not None:
         coalition.environment = os.environ | {"PYTHONPATH": str(before.resolve() / "src")}

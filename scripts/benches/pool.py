@@ -8,7 +8,7 @@ The part `questions` has several sites. The floor of its questions is a whole Du
   question_later  the same after the earlier questions
   cold            a new question after a restart of all nodes, so that each site loads its table
 
-The part `table_one` has as many sites and rows, with ten keys and ten measures, and one row for each patient.
+The part `measure_table_one` has as many sites and rows, with ten keys and ten measures, and one row for each patient.
   table_one       `comity pool --describe` by one key, as the first question
   table_one_later the same by another key
 

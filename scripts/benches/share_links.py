@@ -22,7 +22,8 @@ from libp2p.abc import INetStream
 from libp2p.crypto.ed25519 import create_new_key_pair
 from libp2p.custom_types import TProtocol
 
-from comity.gossip.libp2p_host import PIECE_BYTES, MembersSwarm, MuxedByteStream, PeerId, build_host, run_host
+from comity.gossip.libp2p_host import CHUNK_BYTES as PIECE_BYTES
+from comity.gossip.libp2p_host import MembersSwarm, MuxedByteStream, PeerId, build_host, run_host
 from comity.gossip.libp2p_relay import open_stream
 
 PART_BYTES = 1_048_576

@@ -33,7 +33,7 @@ class ObjectStore:
         }
 
     def start(self, supervisor: Supervisor, account: Account, place: Path) -> None:
-        """Start the server. `make_bucket` waits until it answers."""
+        """Start the server. `create_bucket` waits until it answers."""
         words = build_lifeline_command(
             sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(self._port)
         )

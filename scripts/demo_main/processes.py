@@ -99,7 +99,7 @@ class Supervisor:
     def end(self, children: Sequence[ChildProcess]) -> None:
         """End processes in order."""
         stop_processes(children)
-        # Not before: Ctrl-C may have interrupted this, and then `end_all` does it again.
+        # Not before: Ctrl-C may have interrupted this, and then `stop_all` does it again.
         self._children = [child for child in self._children if child not in children]
 
     def end_all(self) -> None:

@@ -14,7 +14,13 @@ from comity.node.client import NodeClient, pool_client
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.invitation_fingerprint import compute_founders_fingerprint
 from comity.node.dev.coalition_setup import find_free_ports
-from comity.node.dev.processes import POLL_S, READY_S, ChildProcess, stop_processes, wait_until_node_ready
+from comity.node.dev.processes import (
+    POLL_S,
+    STARTUP_TIMEOUT_S,
+    ChildProcess,
+    stop_processes,
+    wait_until_node_ready,
+)
 from comity.node.node_dir.node_directory import NodeDirectory
 from demo_short.terminal import RUNNING, Folder, each_runs, require
 
@@ -103,7 +109,7 @@ class Study:
         members = " ".join(f"--member {clinic.name}" for clinic in self.clinics)
         command = f"comity coalition invite --name study --table visits.csv {members}"
         inviting = self.institute.start(f"{command} {options} {answers}", speaks=True)
-        invited = json.loads(inviting.read_line(READY_S))
+        invited = json.loads(inviting.read_line(STARTUP_TIMEOUT_S))
         require("codes" in invited, f"the invitation contains codes: {invited}")
         each_runs(
             {
@@ -142,7 +148,7 @@ def _end(children: Sequence[ChildProcess]) -> None:
 
 
 def _await(holds: Callable[[], bool], claim: str) -> None:
-    deadline = time.monotonic() + READY_S
+    deadline = time.monotonic() + STARTUP_TIMEOUT_S
     while not holds():
         require(time.monotonic() < deadline, claim)
         time.sleep(POLL_S)

@@ -21,7 +21,7 @@ from comity.steps.enforcement.masking import add_person_id_columns
 from comity.steps.enforcement.obligations import MIN_GROUP_ROWS, CountObligation
 from comity.steps.tables import csv_cells
 from comity.steps.tables.formats import MEDIA_TYPES, UnwritableError
-from comity.steps.tables.open_file import PART_BYTES, OpenFile
+from comity.steps.tables.open_file import READ_CHUNK_BYTES, OpenFile
 from comity.steps.tables.pandas_types import decode_dictionary, pa, pd
 from comity.steps.tables.parquet_batches import ParquetTable
 
@@ -31,7 +31,7 @@ COLUMNS_SHOWN: Final = 100
 """Columns of each row that is shown. The list of columns has all of them."""
 CELL_CHARS: Final = 300
 """Characters of a cell: a paragraph. All rows of a look then take a few megabytes at most."""
-ROW_BYTES: Final = 96
+SORT_BYTES_PER_ROW: Final = 96
 """Memory for each row while hashes are sorted. It turns the setting `memory_mb` into a number of rows."""
 
 
@@ -46,7 +46,7 @@ class _TableFile:
         self._file, self._is_csv, self.rows = file, stored.media_type == MEDIA_TYPES["csv"], stored.rows
         self.schema: Any
         if self._is_csv:
-            names = csv_cells.read_csv_header(self._open_stream().read(PART_BYTES))
+            names = csv_cells.read_csv_header(self._open_stream().read(READ_CHUNK_BYTES))
             self.schema = pa.schema((name, pa.string()) for name in names)
         else:
             self.schema = ParquetTable(file).schema
@@ -59,17 +59,17 @@ class _TableFile:
             return csv_cells.iter_csv_batches(self._open_stream(), self.schema)
         return ParquetTable(self._file).iter_column_batches(names)
 
-    def read_cells(self, places: Sequence[int], names: Sequence[str]) -> list[list[str | None]]:
+    def read_cells(self, row_indexes: Sequence[int], names: Sequence[str]) -> list[list[str | None]]:
         """Some columns of the rows at some places, as texts."""
         rows, first, batches = dict[int, list[str | None]](), 0, self.iter_batches(names[:COLUMNS_SHOWN])
-        while len(rows) < len(places) and (batch := next(batches, None)) is not None:
-            for place in (at for at in places if first <= at < first + len(batch)):
-                rows[place] = [
-                    _truncate_cell(_format_value(batch[name][place - first]))
+        while len(rows) < len(row_indexes) and (batch := next(batches, None)) is not None:
+            for row_index in (at for at in row_indexes if first <= at < first + len(batch)):
+                rows[row_index] = [
+                    _truncate_cell(_format_value(batch[name][row_index - first]))
                     for name in names[:COLUMNS_SHOWN]
                 ]
             first += len(batch)
-        return [rows[place] for place in places if place in rows]
+        return [rows[row_index] for row_index in row_indexes if row_index in rows]
 
 
 def preview_result(job: ResultPreviewJob, settings: RunnerSettings) -> JobResult:
@@ -101,7 +101,7 @@ class _PreviewBuilder:
         self._job, self._settings, self._table = job, settings, table
         self._names: list[str] = table.schema.names
         self._keys = {name: secrets.token_hex(8) for name in self._names}
-        self._ends = time.monotonic() + settings.seconds
+        self._deadline = time.monotonic() + settings.seconds
 
     def build_sections(self) -> list[ResultPreviewSection]:
         job, table = self._job, self._table
@@ -119,43 +119,48 @@ class _PreviewBuilder:
             first.notes.append(f"Showing the first {COLUMNS_SHOWN} of {len(self._names)} columns.")
         groups = ResultPreviewSection("groups", "Smallest groups")
         changes = ResultPreviewSection("changes", "Changes since the last released version")
-        for part, fill in ((groups, self._fill_smallest_groups), (changes, self._fill_changes)):
+        for section, fill in ((groups, self._fill_smallest_groups), (changes, self._fill_changes)):
             try:
-                fill(part)
+                fill(section)
             except _LimitExceededError as exc:
-                part.notes.append(
+                section.notes.append(
                     f"The rows could not be counted within the configured limit. Increase {exc} under"
                     " [results] in node.toml."
                 )
             except (UnwritableError, pa.ArrowException) as exc:
-                part.notes.append(
+                section.notes.append(
                     "The rows could not be counted, because a column could not be read"
                     f" ({type(exc).__name__})."
                 )
         return [columns, first, groups, changes]
 
-    def _fill_smallest_groups(self, part: ResultPreviewSection) -> None:
-        by, person = self._job.grouped_by, self._job.person
-        if not by:
-            part.notes.append(
+    def _fill_smallest_groups(self, section: ResultPreviewSection) -> None:
+        group_columns, person = self._job.grouped_by, self._job.person
+        if not group_columns:
+            section.notes.append(
                 "No groups are shown, because the policy specifies neither a grouping column nor a"
                 " quasi-identifier for this result."
             )
             return
-        hashes = self._hash_rows(self._table, by)
+        hashes = self._hash_rows(self._table, group_columns)
         first, group, rows = np.unique(hashes, return_index=True, return_inverse=True, return_counts=True)[1:]
         sizes = {"rows": rows}
         if person:
             persons = self._hash_rows(self._table, [person], of_persons=True)
-            once = np.unique(hashes + persons, return_index=True)[1]
-            sizes = {"persons": np.bincount(group[once[persons[once] != 0]], minlength=len(rows)), **sizes}
+            unique_indexes = np.unique(hashes + persons, return_index=True)[1]
+            sizes = {
+                "persons": np.bincount(
+                    group[unique_indexes[persons[unique_indexes] != 0]], minlength=len(rows)
+                ),
+                **sizes,
+            }
         smallest = np.lexsort([first, *reversed(sizes.values())])[: ROWS_SHOWN // 2].tolist()
-        labels = self._table.read_cells(first[smallest].tolist(), by)
-        part.columns, part.counts = [*sizes, *by[:COLUMNS_SHOWN]], {"groups": len(rows)}
-        part.rows = [
+        labels = self._table.read_cells(first[smallest].tolist(), group_columns)
+        section.columns, section.counts = [*sizes, *group_columns[:COLUMNS_SHOWN]], {"groups": len(rows)}
+        section.rows = [
             [*(str(s[n]) for s in sizes.values()), *row] for n, row in zip(smallest, labels, strict=True)
         ]
-        part.notes += [
+        section.notes += [
             f"Showing {len(smallest)} of {len(rows):,} groups.",
             f"People are counted by the column {person}."
             if person
@@ -163,13 +168,13 @@ class _PreviewBuilder:
             " several rows.",
         ]
 
-    def _fill_changes(self, part: ResultPreviewSection) -> None:
+    def _fill_changes(self, section: ResultPreviewSection) -> None:
         """Compare with the last released version. Its rows are only counted: a list may exclude them today."""
         before, new = self._job.before, self._table
         if before is None:
-            part.notes.append("No earlier version has been approved and copied.")
+            section.notes.append("No earlier version has been approved and copied.")
             return
-        part.notes.append(
+        section.notes.append(
             f"Row count: {before.rows:,} in version {before.generation}, {new.rows:,} in this version."
         )
         file = open_version_file(self._settings, self._job, before) if _is_table(before) else None
@@ -183,37 +188,43 @@ class _PreviewBuilder:
                 n for n in shared if old and old.schema.field(n).type != new.schema.field(n).type
             ],
         }
-        part.notes += [f"{label}: {', '.join(some)}." for label, some in changed.items() if some]
+        section.notes += [
+            f"{label}: {', '.join(column_names)}." for label, column_names in changed.items() if column_names
+        ]
         if old is None or not shared:
-            gone = (
+            unavailable_reason = (
                 "the file for the earlier version is no longer available"
                 if before.media_type
                 else "the earlier version is no longer valid"
             )
-            why = gone if old is None else "the two versions have no columns in common"
-            part.notes.append(f"The rows cannot be compared, because {why}.")
+            reason = unavailable_reason if old is None else "the two versions have no columns in common"
+            section.notes.append(f"The rows cannot be compared, because {reason}.")
             return
-        values, first, more = np.unique(self._hash_rows(new, shared), return_index=True, return_counts=True)
-        rows, earlier = int(more.sum()), np.sort(self._hash_rows(old, shared))
-        more -= np.searchsorted(earlier, values, "right") - np.searchsorted(earlier, values)
-        added = int(more[more > 0].sum())
+        values, first, surplus = np.unique(
+            self._hash_rows(new, shared), return_index=True, return_counts=True
+        )
+        rows, earlier = int(surplus.sum()), np.sort(self._hash_rows(old, shared))
+        surplus -= np.searchsorted(earlier, values, "right") - np.searchsorted(earlier, values)
+        added = int(surplus[surplus > 0].sum())
         removed = len(earlier) - rows + added
-        part.counts = {"added": added, "removed": removed}
-        part.columns = self._names[:COLUMNS_SHOWN]
-        part.rows = new.read_cells(np.sort(first[more > 0])[: ROWS_SHOWN // 2].tolist(), self._names)
+        section.counts = {"added": added, "removed": removed}
+        section.columns = self._names[:COLUMNS_SHOWN]
+        section.rows = new.read_cells(np.sort(first[surplus > 0])[: ROWS_SHOWN // 2].tolist(), self._names)
         if any(changed.values()):
-            part.notes.append("Rows are compared using only the columns that exist in both versions.")
-        part.notes.append(f"Added rows: {added:,}. Removed rows: {removed:,}. A changed row counts as both.")
+            section.notes.append("Rows are compared using only the columns that exist in both versions.")
+        section.notes.append(
+            f"Added rows: {added:,}. Removed rows: {removed:,}. A changed row counts as both."
+        )
         if added:
-            part.notes.append("Examples of added rows:")
+            section.notes.append("Examples of added rows:")
 
     def _hash_rows(self, table: _TableFile, names: Sequence[str], *, of_persons: bool = False) -> Any:
         """A hash of the values in some columns, for each row. A missing value adds nothing to it."""
         parts, rows = [np.zeros(0, np.uint64)], 0
         for batch in table.iter_batches(names):
-            if (rows := rows + len(batch)) * ROW_BYTES > self._settings.memory_mb * 1_048_576:
+            if (rows := rows + len(batch)) * SORT_BYTES_PER_ROW > self._settings.memory_mb * 1_048_576:
                 raise _LimitExceededError("`memory_mb`")
-            if time.monotonic() > self._ends:
+            if time.monotonic() > self._deadline:
                 raise _LimitExceededError("`seconds`")
             if of_persons:
                 batch = add_person_id_columns(
@@ -228,40 +239,46 @@ class _PreviewBuilder:
 def _hash_column(chunks: Any, key: str) -> Any:
     """The hash of each value of a column under a key of 16 hex digits; 0 for a missing value."""
     column = decode_dictionary(chunks).combine_chunks()
-    kind, has_value = column.type, column.is_valid().to_numpy(zero_copy_only=False)
-    if pa.types.is_primitive(kind) and not pa.types.is_null(kind) and kind.bit_width in (8, 16, 32, 64):
-        bits = column.view(f"int{kind.bit_width}").fill_null(0).to_numpy().astype(np.uint64)
+    arrow_type, has_value = column.type, column.is_valid().to_numpy(zero_copy_only=False)
+    if (
+        pa.types.is_primitive(arrow_type)
+        and not pa.types.is_null(arrow_type)
+        and arrow_type.bit_width in (8, 16, 32, 64)
+    ):
+        bits = column.view(f"int{arrow_type.bit_width}").fill_null(0).to_numpy().astype(np.uint64)
         mixed = pd.util.hash_array(bits ^ np.uint64(int(key, 16)))
         return pd.util.hash_array(mixed + np.uint64(int(key[::-1], 16))) * has_value
-    if pa.types.is_nested(kind) or isinstance(kind, pa.BaseExtensionType):
+    if pa.types.is_nested(arrow_type) or isinstance(arrow_type, pa.BaseExtensionType):
         texts = pa.array(map(_format_value, column), pa.large_string())
     else:
-        texts = column.cast(pa.large_binary() if "binary" in str(kind) else pa.large_string())
-    coded = texts.fill_null("").dictionary_encode()
+        texts = column.cast(pa.large_binary() if "binary" in str(arrow_type) else pa.large_string())
+    encoded = texts.fill_null("").dictionary_encode()
     hashes = pd.util.hash_array(
-        coded.dictionary.to_numpy(zero_copy_only=False), hash_key=key, categorize=False
+        encoded.dictionary.to_numpy(zero_copy_only=False), hash_key=key, categorize=False
     )
-    return hashes[coded.indices.to_numpy()] * has_value
+    return hashes[encoded.indices.to_numpy()] * has_value
 
 
 def _format_value(value: Any, *, is_inner: bool = False) -> str | None:
     """The exact text of a value of Arrow: bytes in hex, and texts inside a list or a struct in quotes."""
-    kind = value.type
+    arrow_type = value.type
     if not value.is_valid:
         return "NULL" if is_inner else None
     if isinstance(value, pa.DictionaryScalar | pa.ExtensionScalar):
         return _format_value(value.value, is_inner=is_inner)
-    if pa.types.is_struct(kind):
+    if pa.types.is_struct(arrow_type):
         return (
             "{"
-            + ", ".join(f"{f.name}: {_format_value(value[n], is_inner=True)}" for n, f in enumerate(kind))
+            + ", ".join(
+                f"{f.name}: {_format_value(value[n], is_inner=True)}" for n, f in enumerate(arrow_type)
+            )
             + "}"
         )
-    if pa.types.is_nested(kind):
+    if pa.types.is_nested(arrow_type):
         return "[" + ", ".join(str(_format_value(inner, is_inner=True)) for inner in value.values) + "]"
-    if "binary" in str(kind):
+    if "binary" in str(arrow_type):
         return f"0x{value.as_py().hex()}"
-    if "string" in str(kind):
+    if "string" in str(arrow_type):
         return repr(value.as_py()) if is_inner else str(value.as_py())
     return str(value.cast(pa.string()).as_py())
 

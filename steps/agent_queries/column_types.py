@@ -17,16 +17,20 @@ from itertools import count, pairwise
 from typing import Any, Final, TypeAlias
 
 from comity.node.client import PermittedOutput
-from comity.steps.agent_queries.sandbox_types import RESULT_TYPES, format_nested_type, get_select_list_path
+from comity.steps.agent_queries.sandbox_types import (
+    RESULT_TYPES_KEY,
+    format_nested_type,
+    get_select_list_path,
+)
 from comity.steps.tables.arrow import Table, convert_to_arrow, get_child_fields, pa, pc, pd, redact_errors
 from comity.steps.tables.batches import BatchedTable
 from comity.steps.tables.data_frames import PANDAS, with_default_pandas_kind
 from comity.steps.tables.duckdb_types import (
-    AS_TEXT,
     ENUM,
-    MARKS,
-    OPAQUE,
-    WHOLE,
+    HUGE_INTEGER_TYPES,
+    OPAQUE_TYPES,
+    TEXT_SAFE_TYPES,
+    TYPE_MARKERS_KEY,
     TypeMarkers,
     quote_identifier,
     quote_literal,
@@ -35,7 +39,7 @@ from comity.steps.tables.duckdb_types import (
 )
 from comity.steps.tables.formats import build_unwritable_error
 from comity.steps.tables.leaves import get_nesting_kind, list_leaf_types, map_leaves
-from comity.steps.tables.pandas_types import ARROW_ERRORS, KIND, get_schema_metadata
+from comity.steps.tables.pandas_types import ARROW_ERRORS, TABLE_KIND_KEY, get_schema_metadata
 from comity.steps.tables.parquet_batches import ParquetTable, to_batch_reader
 
 CATEGORIES_MAX: Final = 100_000
@@ -54,16 +58,16 @@ class ExtractTypeConverter:
     """The types of one table of an extract. Each partition passes `taken`, its restriction, and then `written`."""
 
     def __init__(self, permitted: PermittedOutput) -> None:
-        self._is_listed = bool(permitted.columns) and not permitted.withheld_keys
+        self._has_allowlist = bool(permitted.columns) and not permitted.withheld_keys
         self._has_days = False
-        self._marks: dict[_LeafKey, str] = {}
-        self._orders: dict[_LeafKey, set[tuple[str, ...]]] = defaultdict(set)
+        self._type_hints: dict[_LeafKey, str] = {}
+        self._category_orders: dict[_LeafKey, set[tuple[str, ...]]] = defaultdict(set)
         self._ordered: set[_LeafKey] = set()
-        self._served: dict[_LeafKey, set[str]] = defaultdict(set)
+        self._used_categories: dict[_LeafKey, set[str]] = defaultdict(set)
         self._names: set[str] = set()
-        self._seen: dict[str, dict[tuple[str, ...], Any]] = defaultdict(dict)
+        self._seen_types: dict[str, dict[tuple[str, ...], Any]] = defaultdict(dict)
         """By column: its types in Arrow, each under the types that its leaves are cast to."""
-        self._refused: dict[str, str] = {}
+        self._rejected_columns: dict[str, str] = {}
 
     @redact_errors
     def normalize_input(self, value: Any) -> Any:
@@ -77,9 +81,13 @@ class ExtractTypeConverter:
         table = value if isinstance(value, ParquetTable) else convert_to_arrow(value)
         metadata = get_schema_metadata(table.schema)
         # DuckDB shows 26 hours from pandas as a day and two hours.
-        self._has_days = metadata.get(KIND, _PANDAS if isinstance(table, ParquetTable) else b"") == _PANDAS
-        for name, marks in read_type_markers(metadata).items():
-            self._marks |= {(name.casefold(), leaf): mark for leaf, mark in enumerate(marks) if mark}
+        self._has_days = (
+            metadata.get(TABLE_KIND_KEY, _PANDAS if isinstance(table, ParquetTable) else b"") == _PANDAS
+        )
+        for name, type_hints in read_type_markers(metadata).items():
+            self._type_hints |= {
+                (name.casefold(), leaf): type_hint for leaf, type_hint in enumerate(type_hints) if type_hint
+            }
         names = [
             field.name
             for field in table.schema
@@ -87,51 +95,62 @@ class ExtractTypeConverter:
         ]
         if not names:
             return table
-        plain = functools.partial(_map_columns, names=names, change=self._unwrap_leaf)
-        return _build_transforming_reader(table, plain) if isinstance(table, ParquetTable) else plain(table)
+        unwrap = functools.partial(_map_columns, names=names, transform=self._unwrap_leaf)
+        return _build_transforming_reader(table, unwrap) if isinstance(table, ParquetTable) else unwrap(table)
 
     def _move_index_to_columns(self, frame: Any) -> Any:
         """A data frame whose index levels with names are columns. They are served only if the permit lists them."""
         levels = [name for name in frame.index.names if isinstance(name, str) and name not in frame.columns]
-        return (frame.reset_index(levels) if levels and self._is_listed else frame).reset_index(drop=True)
+        return (frame.reset_index(levels) if levels and self._has_allowlist else frame).reset_index(drop=True)
 
-    def _unwrap_leaf(self, name: str, array: Any, number: int) -> Any:
-        kind, leaf = array.type, (name.casefold(), number)
-        if pa.types.is_run_end_encoded(kind):
+    def _unwrap_leaf(self, name: str, array: Any, leaf_index: int) -> Any:
+        arrow_type, leaf = array.type, (name.casefold(), leaf_index)
+        if pa.types.is_run_end_encoded(arrow_type):
             return pc.run_end_decode(array)
-        if pa.types.is_dictionary(kind):
+        if pa.types.is_dictionary(arrow_type):
             values = array.dictionary
             if isinstance(values.type, pa.BaseExtensionType):
                 values = _format_extension_values(values)
-                array = pa.DictionaryArray.from_arrays(array.indices, values, ordered=kind.ordered)
-            if _is_string_type(values.type) and (kind.ordered or self._marks.get(leaf) == ENUM):
-                self._orders[leaf].add(tuple(dict.fromkeys(values.drop_null().to_pylist())))
-                self._ordered |= {leaf} if kind.ordered else set()
+                array = pa.DictionaryArray.from_arrays(array.indices, values, ordered=arrow_type.ordered)
+            if _is_string_type(values.type) and (arrow_type.ordered or self._type_hints.get(leaf) == ENUM):
+                self._category_orders[leaf].add(tuple(dict.fromkeys(values.drop_null().to_pylist())))
+                self._ordered |= {leaf} if arrow_type.ordered else set()
             return array
-        if not isinstance(kind, pa.BaseExtensionType) or kind.extension_name == "arrow.opaque":
+        if not isinstance(arrow_type, pa.BaseExtensionType) or arrow_type.extension_name == "arrow.opaque":
             return array
-        if kind.extension_name in ("arrow.uuid", "arrow.json"):
-            self._marks[leaf] = kind.extension_name.removeprefix("arrow.").upper()
-        if kind.extension_name in ("arrow.uuid", "pandas.period"):
+        if arrow_type.extension_name in ("arrow.uuid", "arrow.json"):
+            self._type_hints[leaf] = arrow_type.extension_name.removeprefix("arrow.").upper()
+        if arrow_type.extension_name in ("arrow.uuid", "pandas.period"):
             return _format_extension_values(array)
-        return array.storage.cast(pa.bool_()) if kind.extension_name == "arrow.bool8" else array.storage
+        return array.storage.cast(pa.bool_()) if arrow_type.extension_name == "arrow.bool8" else array.storage
 
-    def convert_for_parquet(self, kept: Any) -> BatchedTable:
+    def convert_for_parquet(self, permitted_rows: Any) -> BatchedTable:
         """The permitted part of a table, in types that Parquet keeps."""
-        batches = kept if isinstance(kept, BatchedTable) else BatchedTable(kept.schema, iter([kept]))
+        batches = (
+            permitted_rows
+            if isinstance(permitted_rows, BatchedTable)
+            else BatchedTable(permitted_rows.schema, iter([permitted_rows]))
+        )
         self._names.update(batches.schema.names)
         names: list[str] = []
         for field in batches.schema:
             leaves = list_leaf_types(field.type)
-            marks = [self._marks.get((field.name.casefold(), leaf), "") for leaf in range(len(leaves))]
-            if lost := max(map(_get_unsupported_type_name, leaves, marks)):
-                self._refused[field.name] = (
-                    f"Its type, {lost}, is not supported. Cast it to another type in the asset"
+            type_hints = [
+                self._type_hints.get((field.name.casefold(), leaf), "") for leaf in range(len(leaves))
+            ]
+            if unsupported_type := max(map(_get_unsupported_type_name, leaves, type_hints)):
+                self._rejected_columns[field.name] = (
+                    f"Its type, {unsupported_type}, is not supported. Cast it to another type in the asset"
                 )
-            if lost or any(marks) or get_nesting_kind(field.type) or not _is_preserved_by_parquet(field.type):
+            if (
+                unsupported_type
+                or any(type_hints)
+                or get_nesting_kind(field.type)
+                or not _is_preserved_by_parquet(field.type)
+            ):
                 names.append(field.name)
             elif not pa.types.is_null(field.type):
-                self._seen[field.name].setdefault(("",), field.type)
+                self._seen_types[field.name].setdefault(("",), field.type)
         if not names:
             return batches
         tables = (self._convert_table_for_parquet(table, names) for table in batches.tables)
@@ -144,44 +163,46 @@ class ExtractTypeConverter:
         for name in names:
             column = table.column(name)
             casts = [""] * len(list_leaf_types(column.type))
-            if name in self._refused:
+            if name in self._rejected_columns:
                 values = pa.nulls(len(column))
             else:
                 values = _map_leaves(
                     name, column, functools.partial(self._convert_leaf_for_parquet, name, casts)
                 )
                 if column.null_count < len(column):
-                    self._seen[name].setdefault(tuple(casts), column.type)
+                    self._seen_types[name].setdefault(tuple(casts), column.type)
             table = table.set_column(table.column_names.index(name), name, values)
         return table
 
-    def _convert_leaf_for_parquet(self, name: str, casts: list[str], array: Any, number: int) -> Any:
+    def _convert_leaf_for_parquet(self, name: str, casts: list[str], array: Any, leaf_index: int) -> Any:
         """A leaf as Parquet keeps it. `casts` gets the type that the view has to cast it to."""
-        kind, leaf = array.type, (name.casefold(), number)
-        mark = self._marks.get(leaf, "")
-        if pa.types.is_dictionary(kind):
+        arrow_type, leaf = array.type, (name.casefold(), leaf_index)
+        type_hint = self._type_hints.get(leaf, "")
+        if pa.types.is_dictionary(arrow_type):
             array = array.dictionary_decode()
-            kind = array.type
-            if leaf in self._orders and _is_string_type(kind):
-                casts[number] = ENUM
-                if len(self._served[leaf]) <= CATEGORIES_MAX:
-                    self._served[leaf].update(pc.unique(array).drop_null().to_pylist())
+            arrow_type = array.type
+            if leaf in self._category_orders and _is_string_type(arrow_type):
+                casts[leaf_index] = ENUM
+                if len(self._used_categories[leaf]) <= CATEGORIES_MAX:
+                    self._used_categories[leaf].update(pc.unique(array).drop_null().to_pylist())
                 return array
-        if pa.types.is_duration(kind) or pa.types.is_interval(kind):
-            casts[number] = _INTERVAL
+        if pa.types.is_duration(arrow_type) or pa.types.is_interval(arrow_type):
+            casts[leaf_index] = _INTERVAL
             return _format_durations(array, has_days=self._has_days)
-        if _fits_type_hint(array, mark):
-            casts[number] = mark
-        elif mark == "UHUGEINT" and pa.types.is_decimal(kind):
-            self._refused[name] = "Its type, UHUGEINT, is not supported. Cast it to another type in the asset"
-        elif pa.types.is_timestamp(kind) and kind.tz is None and kind.unit in ("s", "ms"):
-            casts[number] = f"TIMESTAMP_{kind.unit.upper()}"
-        elif pa.types.is_time(kind) and kind.unit != "ns":
+        if _fits_type_hint(array, type_hint):
+            casts[leaf_index] = type_hint
+        elif type_hint == "UHUGEINT" and pa.types.is_decimal(arrow_type):
+            self._rejected_columns[name] = (
+                "Its type, UHUGEINT, is not supported. Cast it to another type in the asset"
+            )
+        elif pa.types.is_timestamp(arrow_type) and arrow_type.tz is None and arrow_type.unit in ("s", "ms"):
+            casts[leaf_index] = f"TIMESTAMP_{arrow_type.unit.upper()}"
+        elif pa.types.is_time(arrow_type) and arrow_type.unit != "ns":
             # Older versions of Arrow write times as if they were in UTC.
-            casts[number] = "TIME"
-        if pa.types.is_decimal(kind):
-            return array.cast(pa.decimal128(kind.precision, kind.scale))
-        return array.cast(pa.float32()) if pa.types.is_float16(kind) else array
+            casts[leaf_index] = "TIME"
+        if pa.types.is_decimal(arrow_type):
+            return array.cast(pa.decimal128(arrow_type.precision, arrow_type.scale))
+        return array.cast(pa.float32()) if pa.types.is_float16(arrow_type) else array
 
     def write_view_casts(self, files: Sequence[str]) -> None:
         """Write the casts of the view beside the files of the table, if it needs any.
@@ -191,10 +212,11 @@ class ExtractTypeConverter:
         """
         replaced: list[str] = []
         for name in sorted(self._names):
-            cast = "" if name in self._refused else self._build_cast_expression(name)
-            if name in self._refused:
+            cast = "" if name in self._rejected_columns else self._build_cast_expression(name)
+            if name in self._rejected_columns:
                 problem = (
-                    f"Cannot query column {name!r}. {self._refused[name]}, or omit the column from the query."
+                    f"Cannot query column {name!r}. {self._rejected_columns[name]},"
+                    " or omit the column from the query."
                 )
                 cast = f"error({quote_literal(problem)})::VARCHAR"
             if cast and sum(name.lower() == other.lower() for other in self._names) > 1:
@@ -209,108 +231,114 @@ class ExtractTypeConverter:
 
     def _build_cast_expression(self, name: str) -> str:
         """The expression that gives a column its type; empty if it has its type, or is refused."""
-        seen = self._seen[name]
+        seen = self._seen_types[name]
         if len(seen) > 1 and any(
-            cast == _INTERVAL or (name.casefold(), number) in self._ordered
+            cast == _INTERVAL or (name.casefold(), leaf_index) in self._ordered
             for casts in seen
-            for number, cast in enumerate(casts)
+            for leaf_index, cast in enumerate(casts)
         ):
-            self._refused[name] = "Its type differs between partitions. Materialize the partitions again"
+            self._rejected_columns[name] = (
+                "Its type differs between partitions. Materialize the partitions again"
+            )
         if len(seen) != 1:
             return ""
-        ((casts, kind),) = seen.items()
-        wanted = [
-            self._build_enum_type(name, number) if cast == ENUM else cast for number, cast in enumerate(casts)
+        ((casts, arrow_type),) = seen.items()
+        leaf_casts = [
+            self._build_enum_type(name, leaf_index) if cast == ENUM else cast
+            for leaf_index, cast in enumerate(casts)
         ]
-        is_needed = any(wanted) or get_nesting_kind(kind) == "array"
-        return f"{quote_identifier(name)}::{_to_sql_type(kind, wanted, count())}" if is_needed else ""
+        is_needed = any(leaf_casts) or get_nesting_kind(arrow_type) == "array"
+        return (
+            f"{quote_identifier(name)}::{_to_sql_type(arrow_type, leaf_casts, count())}" if is_needed else ""
+        )
 
-    def _build_enum_type(self, name: str, number: int) -> str:
+    def _build_enum_type(self, name: str, leaf_index: int) -> str:
         """The type of a leaf with categories. It names only those that served rows have."""
-        leaf = name.casefold(), number
-        served = self._served[leaf]
-        if len(served) > CATEGORIES_MAX or any("\0" in category for category in served):
-            why = (
+        leaf = name.casefold(), leaf_index
+        used_categories = self._used_categories[leaf]
+        if len(used_categories) > CATEGORIES_MAX or any("\0" in category for category in used_categories):
+            reason = (
                 f"It has more than {CATEGORIES_MAX} ordered categories, or a category that contains a null"
                 " byte. Convert it to a string column"
             )
-        elif (order := _merge_category_orders(self._orders[leaf], served)) is None:
-            why = (
+        elif (order := _merge_category_orders(self._category_orders[leaf], used_categories)) is None:
+            reason = (
                 "Its partitions do not determine a single order for its categories. Use the same categories"
                 " in every partition"
             )
         else:
             return f"ENUM({', '.join(map(quote_literal, order))})" if order else "VARCHAR"
         if leaf in self._ordered:
-            self._refused[name] = why
+            self._rejected_columns[name] = reason
         return "VARCHAR"
 
 
 @redact_errors
 def read_query_result(result: ParquetTable) -> Any:
-    """The result that `sandbox_types.result_copy` has written, as a reader with the types that a version gets.
+    """The result that `sandbox_types.build_result_copy_sql` has written, as a reader with the types that a version gets.
 
     Sums are whole numbers, intervals are durations, and an ENUM has ordered categories, if all values allow it.
     """
-    stored, categories = json.loads(bytes.fromhex(result.schema.metadata[RESULT_TYPES.encode()].decode()))
-    marks: TypeMarkers = read_type_markers({MARKS: json.dumps(stored).encode()})
-    wide: set[_LeafKey] = set()
+    stored, categories = json.loads(bytes.fromhex(result.schema.metadata[RESULT_TYPES_KEY.encode()].decode()))
+    type_hints: TypeMarkers = read_type_markers({TYPE_MARKERS_KEY: json.dumps(stored).encode()})
+    unconvertible: set[_LeafKey] = set()
     used: dict[_LeafKey, set[str]] = defaultdict(set)
 
-    def scan_leaf(name: str, array: Any, number: int) -> Any:
-        mark = marks[name][number]
-        if mark == ENUM:
-            used[name, number].update(pc.unique(array).drop_null().to_pylist())
-        elif (mark in WHOLE and not _fits_int64(array)) or (
-            mark == _INTERVAL and pc.any(pc.match_substring_regex(array, "year|mon")).as_py()
+    def scan_leaf(name: str, array: Any, leaf_index: int) -> Any:
+        type_hint = type_hints[name][leaf_index]
+        if type_hint == ENUM:
+            used[name, leaf_index].update(pc.unique(array).drop_null().to_pylist())
+        elif (type_hint in HUGE_INTEGER_TYPES and not _fits_int64(array)) or (
+            type_hint == _INTERVAL and pc.any(pc.match_substring_regex(array, "year|mon")).as_py()
         ):
-            wide.add((name, number))
+            unconvertible.add((name, leaf_index))
         return array
 
-    def restore_leaf_type(name: str, array: Any, number: int) -> Any:
-        mark = "" if (name, number) in wide else marks[name][number]
-        if mark == ENUM:
+    def restore_leaf_type(name: str, array: Any, leaf_index: int) -> Any:
+        type_hint = "" if (name, leaf_index) in unconvertible else type_hints[name][leaf_index]
+        if type_hint == ENUM:
             # A category that no row has would carry a value of another row into the version.
             values = pa.array(
-                [label for label in categories[name][number] if label in used[name, number]], pa.string()
+                [label for label in categories[name][leaf_index] if label in used[name, leaf_index]],
+                pa.string(),
             )
             return pa.DictionaryArray.from_arrays(pc.index_in(array, value_set=values), values, ordered=True)
-        if mark == _INTERVAL:
+        if type_hint == _INTERVAL:
             return _evaluate_sql_expression("epoch_us(x::INTERVAL)", array).cast(pa.duration("us"))
-        return array.cast(pa.int64()) if mark in WHOLE else array
+        return array.cast(pa.int64()) if type_hint in HUGE_INTEGER_TYPES else array
 
-    names = list(marks)
+    names = list(type_hints)
     if names:
         for table in result.iter_column_batches(names):
             _map_columns(table, names, scan_leaf)
     return _build_transforming_reader(
         result,
         lambda table: with_type_markers(
-            _map_columns(table, names, restore_leaf_type).replace_schema_metadata(), marks
+            _map_columns(table, names, restore_leaf_type).replace_schema_metadata(), type_hints
         ),
     )
 
 
-def _build_transforming_reader(table: ParquetTable, change: Callable[[Table], Table]) -> Any:
+def _build_transforming_reader(table: ParquetTable, transform: Callable[[Table], Table]) -> Any:
     """The rows of a file as a reader, changed batch by batch."""
-    batches = (part for batch in to_batch_reader(table) for part in change(pa.table(batch)).to_batches())
-    return pa.RecordBatchReader.from_batches(change(_create_empty_table(table.schema)).schema, batches)
+    batches = (part for batch in to_batch_reader(table) for part in transform(pa.table(batch)).to_batches())
+    return pa.RecordBatchReader.from_batches(transform(_create_empty_table(table.schema)).schema, batches)
 
 
 def _create_empty_table(schema: Any) -> Table:
     return pa.Table.from_batches([], schema)
 
 
-def _map_columns(table: Table, names: Iterable[str], change: Callable[[str, Any, int], Any]) -> Table:
+def _map_columns(table: Table, names: Iterable[str], transform: Callable[[str, Any, int], Any]) -> Table:
     for name in names:
-        column = _map_leaves(name, table.column(name), functools.partial(change, name))
+        column = _map_leaves(name, table.column(name), functools.partial(transform, name))
         table = table.set_column(table.column_names.index(name), name, column)
     return table
 
 
-def _map_leaves(name: str, column: Any, change: Callable[[Any, int], Any]) -> Any:
+def _map_leaves(name: str, column: Any, transform: Callable[[Any, int], Any]) -> Any:
     try:
-        return map_leaves(column, change)
+        return map_leaves(column, transform)
     except (*ARROW_ERRORS, importlib.import_module("duckdb").Error):
         message = (
             f"The values in column {name!r} cannot be stored without changing them. Cast the column to a"
@@ -319,37 +347,41 @@ def _map_leaves(name: str, column: Any, change: Callable[[Any, int], Any]) -> An
         raise build_unwritable_error("column_not_writable", message, column=name) from None
 
 
-def _is_encoded_or_extension(kind: Any) -> bool:
+def _is_encoded_or_extension(arrow_type: Any) -> bool:
     types = pa.types
     return bool(
-        isinstance(kind, pa.BaseExtensionType) or types.is_dictionary(kind) or types.is_run_end_encoded(kind)
+        isinstance(arrow_type, pa.BaseExtensionType)
+        or types.is_dictionary(arrow_type)
+        or types.is_run_end_encoded(arrow_type)
     )
 
 
-def _is_string_type(kind: Any) -> bool:
-    return bool(pa.types.is_string(kind) or pa.types.is_large_string(kind))
+def _is_string_type(arrow_type: Any) -> bool:
+    return bool(pa.types.is_string(arrow_type) or pa.types.is_large_string(arrow_type))
 
 
-def _is_preserved_by_parquet(kind: Any) -> bool:
+def _is_preserved_by_parquet(arrow_type: Any) -> bool:
     """Whether DuckDB reads a type from Parquet as it reads it from Arrow."""
     types = pa.types
-    if types.is_timestamp(kind):
-        return bool(kind.tz is not None or kind.unit not in ("s", "ms"))
-    if types.is_decimal(kind):
-        return bool(types.is_decimal128(kind))
+    if types.is_timestamp(arrow_type):
+        return bool(arrow_type.tz is not None or arrow_type.unit not in ("s", "ms"))
+    if types.is_decimal(arrow_type):
+        return bool(types.is_decimal128(arrow_type))
     others = (types.is_dictionary, types.is_duration, types.is_interval, types.is_time, types.is_float16)
-    return not any(is_one(kind) for is_one in others)
+    return not any(is_one(arrow_type) for is_one in others)
 
 
-def _get_unsupported_type_name(kind: Any, mark: str) -> str:
+def _get_unsupported_type_name(arrow_type: Any, type_hint: str) -> str:
     """The name of the type of a leaf whose values cannot arrive; empty if they can."""
-    kind = kind.value_type if pa.types.is_dictionary(kind) else kind
-    if mark in OPAQUE or (mark in AS_TEXT and (pa.types.is_binary(kind) or pa.types.is_time(kind))):
-        return mark
-    if pa.types.is_decimal(kind):
-        return "" if 0 <= kind.scale <= kind.precision <= _DIGITS_MAX else str(kind)
-    is_lost = pa.types.is_nested(kind) or isinstance(kind, pa.BaseExtensionType)
-    return mark or str(kind).partition("<")[0] if is_lost else ""
+    arrow_type = arrow_type.value_type if pa.types.is_dictionary(arrow_type) else arrow_type
+    if type_hint in OPAQUE_TYPES or (
+        type_hint in TEXT_SAFE_TYPES and (pa.types.is_binary(arrow_type) or pa.types.is_time(arrow_type))
+    ):
+        return type_hint
+    if pa.types.is_decimal(arrow_type):
+        return "" if 0 <= arrow_type.scale <= arrow_type.precision <= _DIGITS_MAX else str(arrow_type)
+    is_unsupported = pa.types.is_nested(arrow_type) or isinstance(arrow_type, pa.BaseExtensionType)
+    return type_hint or str(arrow_type).partition("<")[0] if is_unsupported else ""
 
 
 def _format_extension_values(array: Any) -> Any:
@@ -373,15 +405,17 @@ def _format_durations(array: Any, *, has_days: bool) -> Any:
     )
 
 
-def _fits_type_hint(array: Any, mark: str) -> bool:
+def _fits_type_hint(array: Any, type_hint: str) -> bool:
     """Whether values are the same in the type of a mark. A step or a permit may have replaced them since."""
-    kind = array.type
-    if mark in WHOLE:
-        is_whole = pa.types.is_integer(kind) or (pa.types.is_decimal(kind) and not kind.scale)
-        return bool(is_whole and (mark == "HUGEINT" or (pc.min(array).as_py() or 0) >= 0))
-    if mark not in AS_TEXT or not _is_string_type(kind):
+    arrow_type = array.type
+    if type_hint in HUGE_INTEGER_TYPES:
+        is_whole = pa.types.is_integer(arrow_type) or (
+            pa.types.is_decimal(arrow_type) and not arrow_type.scale
+        )
+        return bool(is_whole and (type_hint == "HUGEINT" or (pc.min(array).as_py() or 0) >= 0))
+    if type_hint not in TEXT_SAFE_TYPES or not _is_string_type(arrow_type):
         return False
-    same = _evaluate_sql_expression(f"TRY_CAST(x AS {mark})::VARCHAR IS NOT DISTINCT FROM x", array)
+    same = _evaluate_sql_expression(f"TRY_CAST(x AS {type_hint})::VARCHAR IS NOT DISTINCT FROM x", array)
     return bool(pc.all(same, min_count=0).as_py())
 
 
@@ -393,11 +427,11 @@ def _fits_int64(array: Any) -> bool:
     return True
 
 
-def _merge_category_orders(orders: Iterable[Sequence[str]], served: set[str]) -> list[str] | None:
+def _merge_category_orders(orders: Iterable[Sequence[str]], used_categories: set[str]) -> list[str] | None:
     """The one order of some categories that fits all of these orders; None if there is none, or several."""
-    sorter = graphlib.TopologicalSorter[str](dict.fromkeys(served, ()))
+    sorter = graphlib.TopologicalSorter[str](dict.fromkeys(used_categories, ()))
     for order in orders:
-        for before, after in pairwise(category for category in order if category in served):
+        for before, after in pairwise(category for category in order if category in used_categories):
             sorter.add(after, before)
     merged: list[str] = []
     try:
@@ -410,18 +444,27 @@ def _merge_category_orders(orders: Iterable[Sequence[str]], served: set[str]) ->
     return None if ready else merged
 
 
-def _to_sql_type(kind: Any, casts: Sequence[str], numbers: Iterator[int]) -> str:
+def _to_sql_type(arrow_type: Any, casts: Sequence[str], leaf_indexes: Iterator[int]) -> str:
     """A type of Arrow in SQL, with these types for its leaves. A leaf without one has the type that DuckDB gives it."""
-    if nesting := get_nesting_kind(kind):
-        inner = [(field.name, _to_sql_type(field.type, casts, numbers)) for field in get_child_fields(kind)]
-        return format_nested_type(nesting, inner, kind.list_size if nesting == "array" else None)
-    if cast := casts[next(numbers)]:
+    if nesting := get_nesting_kind(arrow_type):
+        inner = [
+            (field.name, _to_sql_type(field.type, casts, leaf_indexes))
+            for field in get_child_fields(arrow_type)
+        ]
+        return format_nested_type(nesting, inner, arrow_type.list_size if nesting == "array" else None)
+    if cast := casts[next(leaf_indexes)]:
         return cast
-    kind = kind.value_type if pa.types.is_dictionary(kind) else kind
-    if pa.types.is_decimal(kind):
-        return f"DECIMAL({kind.precision}, {kind.scale})"
-    kind = pa.int32() if pa.types.is_null(kind) else pa.float32() if pa.types.is_float16(kind) else kind
-    return str(_get_conversion_database().from_arrow(pa.table({"x": pa.nulls(0, kind)})).types[0])
+    arrow_type = arrow_type.value_type if pa.types.is_dictionary(arrow_type) else arrow_type
+    if pa.types.is_decimal(arrow_type):
+        return f"DECIMAL({arrow_type.precision}, {arrow_type.scale})"
+    arrow_type = (
+        pa.int32()
+        if pa.types.is_null(arrow_type)
+        else pa.float32()
+        if pa.types.is_float16(arrow_type)
+        else arrow_type
+    )
+    return str(_get_conversion_database().from_arrow(pa.table({"x": pa.nulls(0, arrow_type)})).types[0])
 
 
 def _evaluate_sql_expression(expression: str, array: Any) -> Any:

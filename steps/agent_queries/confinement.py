@@ -23,7 +23,7 @@ FILE_BYTES_MAX: Final = 4 * 1_024**3
 """The size of one file that the process writes: the largest file that a reader of versions takes."""
 _DESCRIPTORS_MAX: Final = 16_384
 """A statement may read 10,000 partitions, each from a file of its own."""
-_ENDING_S: Final = 2.0
+_THREAD_EXIT_TIMEOUT_S: Final = 2.0
 """How long a thread that has been told to end is waited for."""
 
 _SYSTEM_CALLS: Final = """
@@ -40,18 +40,18 @@ fallocate 285 47  getcpu 309 168  renameat2 316 276  getrandom 318 278  statx 33
 """
 """The calls that DuckDB and Python need, each with its numbers on x86-64 and arm64. None of them reaches a socket or
 another process."""
-_MACHINES: Final = {"x86_64": (1, 0xC000003E, 56, 72), "aarch64": (2, 0xC00000B7, 220, 25)}
+_ARCHITECTURES: Final = {"x86_64": (1, 0xC000003E, 56, 72), "aarch64": (2, 0xC00000B7, 220, 25)}
 """By machine: its column above, its name in seccomp, and the numbers of `clone` and `fcntl`."""
 
 _PDEATHSIG, _SECCOMP, _NO_NEW_PRIVS = 1, 22, 38
 _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
-_ABOUT_MACHINE: Final = ("/proc/self/cgroup", "/sys/fs/cgroup")
+_CGROUP_PATHS: Final = ("/proc/self/cgroup", "/sys/fs/cgroup")
 """DuckDB does not start unless it can read how many cores and how much memory it has."""
 _READ_FILE: Final = 1 << 2
 _READ: Final = _READ_FILE | 1 << 3
 _WRITE: Final = 1 << 1 | 1 << 4 | 1 << 5 | 1 << 7 | 1 << 8 | 1 << 14
 """Rights of Landlock: write, remove folders and files, make folders and regular files, truncate."""
-_RIGHTS: Final = {1: 13, 2: 14, 3: 15, 4: 15}
+_RIGHT_COUNTS: Final = {1: 13, 2: 14, 3: 15, 4: 15}
 """By version of Landlock: how many rights on files it has. Later versions have 16."""
 
 
@@ -66,9 +66,9 @@ def confine_process(readable: Path, writable: Path, memory_bytes: int, cpu_s: in
     Raises:
         ConfigError: another thread runs. The walls would hold only for this thread and those that it starts.
     """
-    ends = time.monotonic() + _ENDING_S
+    deadline = time.monotonic() + _THREAD_EXIT_TIMEOUT_S
     while not has_one_thread():
-        if time.monotonic() > ends:
+        if time.monotonic() > deadline:
             raise ConfigError(
                 "The sandbox cannot be confined, because a library has started a thread. The sandbox's"
                 " restrictions would not apply to that thread. No SQL will be run."
@@ -81,19 +81,19 @@ def confine_process(readable: Path, writable: Path, memory_bytes: int, cpu_s: in
         resource.RLIMIT_NOFILE: _DESCRIPTORS_MAX,
         resource.RLIMIT_CORE: 0,
     }
-    for kind, most in limits.items():
-        before = resource.getrlimit(kind)[1]
+    for kind, maximum in limits.items():
+        hard_limit = resource.getrlimit(kind)[1]
         # macOS has no limit for memory.
         with contextlib.suppress(OSError, ValueError):
-            limit = most if before == resource.RLIM_INFINITY else min(most, before)
+            limit = maximum if hard_limit == resource.RLIM_INFINITY else min(maximum, hard_limit)
             resource.setrlimit(kind, (limit, limit))
-    if sys.platform != "linux" or platform.machine() not in _MACHINES:
+    if sys.platform != "linux" or platform.machine() not in _ARCHITECTURES:
         return ["limits"]
     libc: Any = ctypes.CDLL(None)
     _call_libc(libc.prctl, _PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     _call_libc(libc.prctl, _NO_NEW_PRIVS, 1, 0, 0, 0)
-    stand = {"landlock": _apply_landlock(libc, readable, writable), "seccomp": _apply_seccomp(libc)}
-    return ["limits", *(name for name, stands in stand.items() if stands)]
+    protections = {"landlock": _apply_landlock(libc, readable, writable), "seccomp": _apply_seccomp(libc)}
+    return ["limits", *(name for name, is_active in protections.items() if is_active)]
 
 
 def _call_libc(function: Any, *values: int | bytes) -> int:
@@ -104,13 +104,13 @@ def _apply_landlock(libc: Any, readable: Path, writable: Path) -> bool:
     version = _call_libc(libc.syscall, _CREATE_RULESET, 0, 0, 1)
     if version < 1:
         return False
-    handled = (1 << _RIGHTS.get(version, 16)) - 1
+    handled = (1 << _RIGHT_COUNTS.get(version, 16)) - 1
     rules = _call_libc(libc.syscall, _CREATE_RULESET, struct.pack("=Q", handled), 8, 0)
     failed = rules < 0
-    about = [
-        (path, _READ if path.is_dir() else _READ_FILE) for path in map(Path, _ABOUT_MACHINE) if path.exists()
+    cgroup_rules = [
+        (path, _READ if path.is_dir() else _READ_FILE) for path in map(Path, _CGROUP_PATHS) if path.exists()
     ]
-    for path, rights in ((readable, _READ), (writable, _READ | _WRITE), *about):
+    for path, rights in ((readable, _READ), (writable, _READ | _WRITE), *cgroup_rules):
         folder = os.open(path, os.O_PATH)
         failed |= (
             _call_libc(libc.syscall, _ADD_RULE, rules, 1, struct.pack("=Qi", rights & handled, folder), 0)
@@ -124,12 +124,12 @@ def _apply_landlock(libc: Any, readable: Path, writable: Path) -> bool:
 
 
 def _apply_seccomp(libc: Any) -> bool:
-    column, machine, clone, fcntl = _MACHINES[platform.machine()]
-    numbers = [int(word) for word in _SYSTEM_CALLS.split()[column::3] if word != "-"]
-    load, if_equal, if_bits, answer = 0x20, 0x15, 0x45, 0x06
-    allow = answer, 0, 0, 0x7FFF0000
-    absent = answer, 0, 0, 0x00050000 | 38
-    kill = answer, 0, 0, 0x80000000
+    column, machine, clone, fcntl = _ARCHITECTURES[platform.machine()]
+    numbers = [int(token) for token in _SYSTEM_CALLS.split()[column::3] if token != "-"]
+    load, if_equal, if_bits, return_op = 0x20, 0x15, 0x45, 0x06
+    allow = return_op, 0, 0, 0x7FFF0000
+    absent = return_op, 0, 0, 0x00050000 | 38
+    kill = return_op, 0, 0, 0x80000000
     number, architecture, first, second = ((load, 0, 0, at) for at in (0, 4, 16, 24))
     program = [architecture, (if_equal, 1, 0, machine), kill, number]
     for syscall in numbers:

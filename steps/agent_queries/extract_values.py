@@ -27,15 +27,15 @@ from comity.protocol.decision_inputs.masked_columns import (
     format_list_filter,
 )
 from comity.protocol.decision_inputs.value_obligations import (
-    CONDITIONS,
-    LISTS,
+    LIST_FILTERS,
     PSEUDONYM,
+    ROW_FILTERS,
     WITHOUT_LISTED,
     ColumnObligation,
     expand_class_to_columns,
     resolve_obligation_columns,
 )
-from comity.steps.enforcement.column_names import any_case, find_matching_columns, find_replaced_columns
+from comity.steps.enforcement.column_names import find_matching_columns, find_replaced_columns, fold_case
 from comity.steps.enforcement.masking import (
     build_agent_values_error,
     can_reuse_pseudonyms,
@@ -79,28 +79,34 @@ def _get_permit_values(permitted: PermittedOutput) -> PermitValues:
     return (permitted.values or PermitValues()).for_output(permitted.asset)
 
 
-def _get_list_version_id(term: CodedReason, values: PermitValues) -> str:
+def _get_list_version_id(obligation: CodedReason, values: PermitValues) -> str:
     """A list in one version. Each version has its own key."""
-    name = str(term.parameters.get("list"))
-    return f"{format_list_filter(term.code, name)} {compute_pseudonym_key_id(values.lists[name].key).hex()}"
+    name = str(obligation.parameters.get("list"))
+    return f"{format_list_filter(obligation.code, name)} {compute_pseudonym_key_id(values.lists[name].key).hex()}"
 
 
 def list_remaining_obligations(permitted: PermittedOutput) -> list[CodedReason]:
     """The obligations of an extract, without the conditions that its table has met and that cannot be tested again."""
-    met, left = (
+    met, remaining = (
         _get_permit_values(permitted).earlier.get(permitted.asset, UpstreamMasking()).met,
         list[CodedReason](),
     )
-    for term in permitted.obligations:
-        name = format_list_filter(term.code, term.parameters.get("list")) if term.code in LISTS else term.code
-        done, columns = met.get(name, []), resolve_obligation_columns(term.parameters)
-        if not done:
-            left.append(term)
-        elif f"class={term.parameters.get('class')}" not in done:
-            others = (column for column in columns if any_case(column) not in done)
-            parameters = expand_class_to_columns(term.parameters, others) if columns else [term.parameters]
-            left += (replace(term, parameters=part) for part in parameters)
-    return left
+    for obligation in permitted.obligations:
+        name = (
+            format_list_filter(obligation.code, obligation.parameters.get("list"))
+            if obligation.code in LIST_FILTERS
+            else obligation.code
+        )
+        met_columns, columns = met.get(name, []), resolve_obligation_columns(obligation.parameters)
+        if not met_columns:
+            remaining.append(obligation)
+        elif f"class={obligation.parameters.get('class')}" not in met_columns:
+            others = (column for column in columns if fold_case(column) not in met_columns)
+            parameters = (
+                expand_class_to_columns(obligation.parameters, others) if columns else [obligation.parameters]
+            )
+            remaining += (replace(obligation, parameters=part) for part in parameters)
+    return remaining
 
 
 def inspect_extract_table(
@@ -110,30 +116,41 @@ def inspect_extract_table(
     values = _get_permit_values(permitted)
     columns = list(dict.fromkeys(name for file in files for name in ParquetReader(file).names))
     lists = {
-        (_get_list_version_id(term, values), any_case(name))
-        for term in permitted.obligations
-        if term.code in LISTS
-        for name in resolve_obligation_columns(term.parameters, columns)
+        (_get_list_version_id(obligation, values), fold_case(name))
+        for obligation in permitted.obligations
+        if obligation.code in LIST_FILTERS
+        for name in resolve_obligation_columns(obligation.parameters, columns)
     }
     table = ExtractTable(files, columns, bool(values.find_agent_written_input()), lists=frozenset(lists))
     changes = parse_column_obligations(
-        (term for term in permitted.obligations if term.code not in CONDITIONS), columns
+        (obligation for obligation in permitted.obligations if obligation.code not in ROW_FILTERS), columns
     )
-    kinds = {any_case(change.column): str(change.amount) for change in changes if change.code == PSEUDONYM}
-    earlier = [replace(note, lists=()) for note in values.list_replaced_columns() if note.code == PSEUDONYM]
+    kinds = {fold_case(change.column): str(change.value) for change in changes if change.code == PSEUDONYM}
+    earlier = [
+        replace(replacement, lists=())
+        for replacement in values.list_replaced_columns()
+        if replacement.code == PSEUDONYM
+    ]
     pseudonyms, keys = set[MaskedColumn](), set[str]()
     if kinds or earlier:
         for column in _find_pseudonym_columns(files):
             before, kind = find_column_pseudonyms(earlier, column), kinds.get(column, "")
-            own = [note for note in before if note.column == column]
-            is_kept = bool(own) and all(note.stays and note.kind == kind for note in own)
-            if kind in values.keys and not is_kept and not table.by_agent:
+            same_column = [replacement for replacement in before if replacement.column == column]
+            is_preserved = bool(same_column) and all(
+                replacement.stays and replacement.kind == kind for replacement in same_column
+            )
+            if kind in values.keys and not is_preserved and not table.by_agent:
                 key = compute_pseudonym_key_id(values.keys[kind]).hex()
-                pseudonyms |= add_masked_column(own, replace(step, column=column, kind=kind, keys=(key,)))
+                pseudonyms |= add_masked_column(
+                    same_column, replace(step, column=column, kind=kind, keys=(key,))
+                )
                 keys.add(f"{kind}:{key}")
             else:
-                is_one = all(one.can_join(other) for one, other in combinations(before, 2))
-                pseudonyms.update(replace(note, column=column if own or is_one else "") for note in before)
+                are_compatible = all(one.can_join(other) for one, other in combinations(before, 2))
+                pseudonyms.update(
+                    replace(replacement, column=column if same_column or are_compatible else "")
+                    for replacement in before
+                )
     return replace(table, pseudonyms=frozenset(pseudonyms), keys=frozenset(keys))
 
 
@@ -142,8 +159,8 @@ def _find_pseudonym_columns(files: Iterable[str]) -> set[str]:
     columns: set[str] = set()
     for name in files:
         for batch in ParquetReader(name).iter_batches(BATCH_ROWS):
-            new = (column for column in batch.schema.names if any_case(column) not in columns)
-            columns.update([any_case(column) for column in new if has_pseudonyms(batch.column(column))])
+            new = (column for column in batch.schema.names if fold_case(column) not in columns)
+            columns.update([fold_case(column) for column in new if has_pseudonyms(batch.column(column))])
     return columns
 
 
@@ -153,7 +170,9 @@ def check_pseudonym_keys(tables: Iterable[ExtractTable]) -> str:
     Raises:
         UnwritableError: `pseudonyms_differ`: they should have one key.
     """
-    refusal, warning = find_pseudonym_key_mismatch([note for table in tables for note in table.pseudonyms])
+    refusal, warning = find_pseudonym_key_mismatch(
+        [replacement for table in tables for replacement in table.pseudonyms]
+    )
     if refusal:
         raise build_unwritable_error(KEYS_DIFFER, refusal)
     return warning and f"{warning}."
@@ -178,18 +197,18 @@ class QueryResultLineage:
             UnwritableError: `obligation_column_invalid`.
         """
         changes = parse_column_obligations(
-            (term for term in permitted.obligations if term.code not in CONDITIONS),
+            (obligation for obligation in permitted.obligations if obligation.code not in ROW_FILTERS),
             sorted(set(self.sources).union(*self.sources.values())),
         )
         replaced = find_replaced_columns(self.sources, permitted)
         others = [name for name in permitted.filter_allowed_columns(self.sources) if name not in replaced]
         for change in changes:
-            name = any_case(change.column)
-            read = {any_case(source) for source in self._get_source_columns(name)}
+            name = fold_case(change.column)
+            read = {fold_case(source) for source in self._get_source_columns(name)}
             hidden = {name} if name in read else {name, *read}
             for other in others:
                 for source in self.sources[other]:
-                    if any_case(source) in hidden and not self._is_already_masked(
+                    if fold_case(source) in hidden and not self._is_already_masked(
                         replace(change, column=source)
                     ):
                         problem = (
@@ -216,24 +235,28 @@ class QueryResultLineage:
         Raises:
             UnwritableError: a pseudonym or a list would be applied to values that are not those of a table.
         """
-        earlier = UpstreamMasking(sorted(note for table in self.tables for note in table.pseudonyms))
+        earlier = UpstreamMasking(
+            sorted(replacement for table in self.tables for replacement in table.pseudonyms)
+        )
         values = replace(permitted.values or PermitValues(), earlier={permitted.asset: earlier})
         met = find_common_list_filters(
-            [({any_case(name) for name in table.columns}, table.lists) for table in self.tables]
+            [({fold_case(name) for name in table.columns}, table.lists) for table in self.tables]
         )
         result = ExtractTable([file], list(self.sources), by_agent=True)
-        terms, lists, computed = list[CodedReason](), dict(values.lists), set[str]()
-        for term in permitted.obligations:
-            is_met = term.code in LISTS and _get_list_version_id(term, values) in met
-            if term.code in LISTS:
-                for change in parse_column_obligations([term], self.sources):
+        obligations, lists, computed_keys = list[CodedReason](), dict(values.lists), set[str]()
+        for obligation in permitted.obligations:
+            is_met = obligation.code in LIST_FILTERS and _get_list_version_id(obligation, values) in met
+            if obligation.code in LIST_FILTERS:
+                for change in parse_column_obligations([obligation], self.sources):
                     self._require_values_from_sources(
-                        change, _collect_distinct_values(result, change), of_agents=is_met
+                        change, _collect_distinct_values(result, change), include_agent_tables=is_met
                     )
             if is_met:
                 # Rows without a value are still left out.
                 lists[""] = FilterListValues(b"", b"")
-            terms.append(CodedReason(WITHOUT_LISTED, {**term.parameters, "list": ""}) if is_met else term)
+            obligations.append(
+                CodedReason(WITHOUT_LISTED, {**obligation.parameters, "list": ""}) if is_met else obligation
+            )
         for change in parse_column_obligations(permitted.obligations, self.sources):
             if change.code == PSEUDONYM and find_matching_columns(
                 permitted.filter_allowed_columns(self.sources), change.column
@@ -241,38 +264,40 @@ class QueryResultLineage:
                 texts = _collect_distinct_values(result, change)
                 if any(map(is_pseudonym, texts)) and can_reuse_pseudonyms(change, values):
                     texts = {text for text in texts if not is_pseudonym(text)}
-                computed.update(
-                    [compute_pseudonym_key_id(values.keys[str(change.amount)]).hex()] if texts else ()
+                computed_keys.update(
+                    [compute_pseudonym_key_id(values.keys[str(change.value)]).hex()] if texts else ()
                 )
-                self._require_values_from_sources(change, texts, of_agents=False)
-        carried = (
+                self._require_values_from_sources(change, texts, include_agent_tables=False)
+        inherited_keys = (
             {key for table in self.tables for key in table.keys}
             if _find_pseudonym_columns([file])
             else set[str]()
         )
-        is_tested = any(term.code in LISTS and term.parameters["list"] for term in terms)
-        permitted = replace(permitted, obligations=terms, values=replace(values, lists=lists))
-        return permitted, sorted(computed or carried), is_tested
+        applies_list = any(
+            obligation.code in LIST_FILTERS and obligation.parameters["list"] for obligation in obligations
+        )
+        permitted = replace(permitted, obligations=obligations, values=replace(values, lists=lists))
+        return permitted, sorted(computed_keys or inherited_keys), applies_list
 
     def _require_values_from_sources(
-        self, change: ColumnObligation, texts: set[bytes], *, of_agents: bool
+        self, change: ColumnObligation, texts: set[bytes], *, include_agent_tables: bool
     ) -> None:
         """Raise unless each of `texts` is a value of one of the column's sources. It empties `texts`.
 
         Tables whose values an agent has chosen count only with `of_agents`.
         """
-        tables = [table for table in self.tables if of_agents or not table.by_agent]
+        tables = [table for table in self.tables if include_agent_tables or not table.by_agent]
         for source in self._get_source_columns(change.column):
             if texts:
                 for batch in (rows for table in tables for rows in table.iter_column_batches(source)):
                     with suppress(UnwritableError):
                         texts -= collect_canonical_ids(batch.column(0), change)
         if texts:
-            why = (
+            reason = (
                 "the query generated some of the column's values instead of selecting them unchanged from a"
                 " pipeline's table"
             )
-            raise build_agent_values_error(change, why)
+            raise build_agent_values_error(change, reason)
 
 
 def _collect_distinct_values(table: ExtractTable, change: ColumnObligation) -> set[bytes]:

@@ -15,7 +15,7 @@ from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.decision_inputs.masked_columns import MaskedColumn
 from comity.protocol.decision_inputs.value_obligations import (
-    LISTS,
+    LIST_FILTERS,
     PSEUDONYM,
     REPLACEMENTS,
     VALUE_OBLIGATIONS,
@@ -33,7 +33,7 @@ from comity.steps.agent_queries.extract_values import (
     list_remaining_obligations,
 )
 from comity.steps.agent_queries.sources import DataSource, PartitionLookup
-from comity.steps.enforcement.column_names import any_case, find_matching_columns, match_known_names
+from comity.steps.enforcement.column_names import find_matching_columns, fold_case, match_known_names
 from comity.steps.enforcement.restriction import restrict_table
 from comity.steps.lifecycle.permit_requests import format_reasons
 from comity.steps.lifecycle.staged_output import StagedOutput
@@ -70,14 +70,14 @@ class Extract:
     in_memory: bool = False
     files: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
     reads: list[ReadRequest] = field(default_factory=list[ReadRequest])
-    served: dict[str, ExtractTable] = field(default_factory=dict[str, ExtractTable])
+    tables: dict[str, ExtractTable] = field(default_factory=dict[str, ExtractTable])
 
 
 @dataclass(frozen=True, slots=True)
 class PendingResultWrite:
     """The work on a version that is made from an extract."""
 
-    course: StepLifecycle
+    lifecycle: StepLifecycle
     store: Files
     slot: AssetPartition
     result: QueryResultLineage
@@ -95,17 +95,17 @@ def write_extract(
     Raises:
         ComityError: the work may not begin, a version cannot be read, or it cannot be held to the permit.
     """
-    course = StepLifecycle(client, permit.form, permit.answer)
-    course.start(permit.answer.outputs, has_read=True)
+    lifecycle = StepLifecycle(client, permit.form, permit.answer)
+    lifecycle.start(permit.answer.outputs, has_read=True)
     outputs = {
-        get_extract_source(output.asset): course.get_started_output(output)
+        get_extract_source(output.asset): lifecycle.get_started_output(output)
         for output in permit.answer.outputs
     }
     for table in tables:
         output, files = outputs[table.asset], extract.files.setdefault(table.asset, [])
         types = ExtractTypeConverter(output.permitted)
         values: Iterator[object] = (
-            types.normalize_input(read_partition(extract, course, table, key, sources))
+            types.normalize_input(read_partition(extract, lifecycle, table, key, sources))
             for key in table.partitions
         )
         if output.permitted.obligations and len(table.partitions) > 1:
@@ -113,9 +113,9 @@ def write_extract(
             values = iter([concatenate_partitions(values)])
         for value in values:
             files.append(str(extract.folder / f"{len(extract.files)}-{len(files)}.parquet"))
-            kept = apply_permit_to_table(value, output.permitted, [*table.met, *table.met_groups])
+            permitted_rows = apply_permit_to_table(value, output.permitted, [*table.met, *table.met_groups])
             with Path(files[-1]).open("xb") as file:
-                write_large_parquet(types.convert_for_parquet(kept), file)
+                write_large_parquet(types.convert_for_parquet(permitted_rows), file)
         types.write_view_casts(files)
     for table in tables:
         permitted = outputs[table.asset].permitted
@@ -124,47 +124,51 @@ def write_extract(
         step = MaskedColumn(
             PSEUDONYM, name, "", member, permit.form.purpose, via=name, stays=True, is_own=True
         )
-        extract.served[table.asset] = inspect_extract_table(extract.files[table.asset], permitted, step)
+        extract.tables[table.asset] = inspect_extract_table(extract.files[table.asset], permitted, step)
     for asset, files in extract.files.items():
         outputs[asset].record_discard(_measure_files(files), CodedReason("extract_served"), passed=True)
 
 
 def read_partition(
     extract: Extract,
-    course: StepLifecycle,
+    lifecycle: StepLifecycle,
     table: ExtractTableSpec,
     partition: str,
     sources: Sequence[DataSource],
 ) -> object:
-    """A partition from the first source whose content the node admits by its digest; else `UnreadError`."""
-    asked: list[ReadRequest] = []
+    """A partition from the first source whose content the node admits by its digest; else `DataUnreadableError`."""
+    read_requests: list[ReadRequest] = []
     problems: list[str] = []
 
     def verify_content(digest: str, size: int) -> ReadResponse:
-        asked.append(ReadRequest(course.answer.intent, table.asset, digest, size, partition))
-        answer = course.client.verify_input(asked[-1])
+        read_requests.append(ReadRequest(lifecycle.response.intent, table.asset, digest, size, partition))
+        response = lifecycle.client.verify_input(read_requests[-1])
         # Without a size, a source only asks how the version was hashed.
-        only_asks = not size and is_engine_table(answer.media_type)
-        problems.extend([] if answer.admitted or only_asks else [format_reasons(answer.causes)])
-        return replace(answer, admitted=answer.admitted and answer.bound)
+        is_probe = not size and is_engine_table(response.media_type)
+        problems.extend([] if response.admitted or is_probe else [format_reasons(response.causes)])
+        return replace(response, admitted=response.admitted and response.bound)
 
     def get_decryption_key(heading: SealedFileHeader) -> bytes | None:
         if not extract.in_memory:
             raise SealedDataOnDiskError
-        return course.get_decryption_key(heading)
+        return lifecycle.get_decryption_key(heading)
 
     for source in sources:
         try:
             value = source.read(
                 PartitionLookup(
-                    table, partition, get_output_folder(course.answer), verify_content, get_decryption_key
+                    table,
+                    partition,
+                    get_output_folder(lifecycle.response),
+                    verify_content,
+                    get_decryption_key,
                 )
             )
         except (Exception, SystemExit) as exc:  # noqa: BLE001  # the project's own code may raise anything
             problems.append(f"{type(exc).__name__}: {exc}")
             continue
         if value is not None:
-            extract.reads.append(asked[-1])
+            extract.reads.append(read_requests[-1])
             return value
     detail = (
         "; ".join(dict.fromkeys(problems))
@@ -194,37 +198,48 @@ def apply_permit_to_table(value: Any, permitted: PermittedOutput, met: Sequence[
     if not isinstance(value, pa.RecordBatchReader):
         value = convert_to_arrow(value)
         # Many databases return names in capitals.
-        names = match_known_names(value.column_names, permitted.columns, any_case)
+        names = match_known_names(value.column_names, permitted.columns, fold_case)
         value = value if names == value.column_names else value.rename_columns(names)
-    counted = [(term.code, term.parameters) for term in met if term.code not in VALUE_OBLIGATIONS]
-    left = [
+    met_group_obligations = [
+        (obligation.code, obligation.parameters)
+        for obligation in met
+        if obligation.code not in VALUE_OBLIGATIONS
+    ]
+    remaining = [
         part
-        for term in list_remaining_obligations(permitted)
+        for obligation in list_remaining_obligations(permitted)
         for part in (
-            _narrow_to_present_columns(term, value.schema.names)
-            if (term.code, term.parameters) in counted
-            else [term]
+            _narrow_to_present_columns(obligation, value.schema.names)
+            if (obligation.code, obligation.parameters) in met_group_obligations
+            else [obligation]
         )
     ]
-    same = [(term.code, term.parameters) for term in met if term.code not in LISTS]
-    for term in met:
-        if term.code not in VALUE_OBLIGATIONS:
-            same += [
-                (part.code, part.parameters) for part in _narrow_to_present_columns(term, value.schema.names)
+    already_met = [
+        (obligation.code, obligation.parameters) for obligation in met if obligation.code not in LIST_FILTERS
+    ]
+    for obligation in met:
+        if obligation.code not in VALUE_OBLIGATIONS:
+            already_met += [
+                (part.code, part.parameters)
+                for part in _narrow_to_present_columns(obligation, value.schema.names)
             ]
-    if all(term.code in REPLACEMENTS or (term.code, term.parameters) in same for term in left):
-        left = [term for term in left if "distinct" not in term.parameters]
-    return restrict_table(value, replace(permitted, obligations=left)).table
+    if all(
+        obligation.code in REPLACEMENTS or (obligation.code, obligation.parameters) in already_met
+        for obligation in remaining
+    ):
+        remaining = [obligation for obligation in remaining if "distinct" not in obligation.parameters]
+    return restrict_table(value, replace(permitted, obligations=remaining)).table
 
 
-def _narrow_to_present_columns(term: CodedReason, names: Sequence[str]) -> list[CodedReason]:
+def _narrow_to_present_columns(obligation: CodedReason, names: Sequence[str]) -> list[CodedReason]:
     """An obligation about groups or counts for those of its columns that a table has; none if it has none."""
-    columns = resolve_obligation_columns(term.parameters)
-    shown = [column for column in columns if find_matching_columns(names, column)]
-    if shown == columns:
-        return [term]
+    columns = resolve_obligation_columns(obligation.parameters)
+    present = [column for column in columns if find_matching_columns(names, column)]
+    if present == columns:
+        return [obligation]
     return [
-        replace(term, parameters=parameters) for parameters in expand_class_to_columns(term.parameters, shown)
+        replace(obligation, parameters=parameters)
+        for parameters in expand_class_to_columns(obligation.parameters, present)
     ]
 
 
@@ -247,44 +262,44 @@ def begin_result_write(
         ComityError: the permit rests on other versions than the extract, a column would keep values that it replaces,
             or the work may not begin.
     """
-    wanted = {source.asset for source in permit.form.inputs}
+    input_assets = {source.asset for source in permit.form.inputs}
     sources = {note.name: note.sources for note in permit.form.outputs[0].column_notes}
     result = QueryResultLineage(
-        [table for asset, table in extract.served.items() if asset in wanted], sources
+        [table for asset, table in extract.tables.items() if asset in input_assets], sources
     )
     result.require_no_unmasked_copies(permit.answer.outputs[0])
-    for read in (read for read in extract.reads if read.asset in wanted):
-        answer = client.verify_input(replace(read, intent=permit.answer.intent))
-        if not answer.admitted:
-            raise DataUnreadableError(unescape_asset_names(read.asset), format_reasons(answer.causes))
+    for read in (read for read in extract.reads if read.asset in input_assets):
+        response = client.verify_input(replace(read, intent=permit.answer.intent))
+        if not response.admitted:
+            raise DataUnreadableError(unescape_asset_names(read.asset), format_reasons(response.causes))
     (output,) = permit.answer.outputs
     # The extract has the data already, so this step needs no key of an input.
-    course, store = (
+    lifecycle, store = (
         StepLifecycle(client, permit.form, replace(permit.answer, sealed_inputs=[])),
         Files(results),
     )
     slot = AssetPartition(AssetName.from_id(output.asset).unescaped_parts)
-    course.sealable.add(output.asset)
-    course.start([output], has_read=True)
-    return PendingResultWrite(course, store, slot, result)
+    lifecycle.sealable_assets.add(output.asset)
+    lifecycle.start([output], has_read=True)
+    return PendingResultWrite(lifecycle, store, slot, result)
 
 
-def commit_result(making: PendingResultWrite, result: Path) -> JobResult:
+def commit_result(pending: PendingResultWrite, result: Path) -> JobResult:
     """Hold the result of a query to its permit, have it recorded, and put it in place.
 
     Raises:
         ComityError: it is beyond the permit, the node refuses the record, or the disk refuses.
     """
-    course, store, slot = making.course, making.store, making.slot
+    lifecycle, store, slot = pending.lifecycle, pending.store, pending.slot
     # First, because it refuses a link that the sandbox has put in the file's place.
     file: Any = read_own_version(result)
-    permitted = course.get_started_output(
-        course.require_permitted_output(slot.name, slot.partition)
+    permitted = lifecycle.get_started_output(
+        lifecycle.require_permitted_output(slot.name, slot.partition)
     ).permitted
-    to_apply, keys, is_listed = making.result.prepare_permit(str(result), permitted)
+    to_apply, keys, applies_list = pending.result.prepare_permit(str(result), permitted)
     table = read_query_result(ParquetTable(getattr(file, "opened", None) or file.data))
-    with closing(StagedOutput(course, store, {slot: table})) as output:
-        output.to_apply, output.kind = to_apply, PANDAS
+    with closing(StagedOutput(lifecycle, store, {slot: table})) as output:
+        output.remaining_permit, output.kind = to_apply, PANDAS
         output.prepare_result()
         (version,) = output.versions
         version.output = replace(version.output, keys=keys)
@@ -293,7 +308,7 @@ def commit_result(making: PendingResultWrite, result: Path) -> JobResult:
     measured = cast("MeasuredVersion", version.measured)
     return JobResult(
         version=version.actuation,
-        rows_made=0 if is_listed else measured.rows,
-        cut="`rows_made` is omitted, because it could reveal who is on a list" if is_listed else "",
+        rows_made=0 if applies_list else measured.rows,
+        cut="`rows_made` is omitted, because it could reveal who is on a list" if applies_list else "",
         columns=[(name, "") for name in measured.columns],
     )

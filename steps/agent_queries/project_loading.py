@@ -13,16 +13,16 @@ if TYPE_CHECKING:
     from comity.steps.agent_queries.sources import PartitionLookup
 
 _ROOT_FILES: Final = ("pyproject.toml", "setup.py", "workspace.yaml", "dagster.yaml")
-_SETTINGS: Final = (".env", "*.json", "*.toml", "*.yaml", "*.yml")
+_SETTINGS_PATTERNS: Final = (".env", "*.json", "*.toml", "*.yaml", "*.yml")
 """Files beside a project's code from which its definitions are usually made."""
-_SOURCE: Final = "comity.dagster_bridge.projects.agent_reads:ProjectSource"
+_PROJECT_SOURCE_CLASS: Final = "comity.dagster_bridge.projects.agent_reads:ProjectSource"
 """Only the bridge can load a Dagster project. It is named here, so that a runner for other stores needs no Dagster."""
 
 
 class ProjectSource(Protocol):
     """Reads versions through the IO managers of a loaded project."""
 
-    def read(self, wanted: PartitionLookup) -> object | None: ...
+    def read(self, request: PartitionLookup) -> object | None: ...
 
     def release(self) -> None: ...
 
@@ -44,15 +44,15 @@ class LazyProject:
     def has_changed(self) -> bool:
         return self._files != _stat_files(self._files)
 
-    def read(self, wanted: PartitionLookup) -> object | None:
+    def read(self, request: PartitionLookup) -> object | None:
         if self._loaded is None:
-            source = pkgutil.resolve_name(_SOURCE)
+            source = pkgutil.resolve_name(_PROJECT_SOURCE_CLASS)
             before = set(sys.modules)
             try:
                 self._loaded = cast("ProjectSource", source(self._file, self._root))
             finally:
                 self._files |= _stat_files(self._iter_source_files(sys.modules.keys() - before))
-        return self._loaded.read(wanted)
+        return self._loaded.read(request)
 
     def release(self) -> None:
         """Close the project's instance and resources, which stay open from one partition to the next."""
@@ -67,7 +67,7 @@ class LazyProject:
         code = {self._file, *(Path(n) for n in names if isinstance(n, str) and not n.startswith(installed))}
         yield from (*code, self._root / ".env")
         for folder in {self._root, *(file.parent for file in code)}:
-            yield from (path for pattern in _SETTINGS for path in folder.glob(pattern))
+            yield from (path for pattern in _SETTINGS_PATTERNS for path in folder.glob(pattern))
 
 
 def _stat_files(files: Iterable[Path]) -> dict[Path, tuple[int, int] | None]:

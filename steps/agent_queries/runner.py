@@ -58,15 +58,15 @@ from comity.steps.lifecycle.errors import StepError
 from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.tables.formats import UnwritableError
 
-IDLE_S: Final = 600.0
+IDLE_TIMEOUT_S: Final = 600.0
 """After this time without a job the runner deletes its extracts and ends: as long as a permit lasts."""
 EXTRACTS_MAX: Final = 8
 """Extracts that are kept on disk: those that were used last."""
-START_S: Final = 10.0
+SANDBOX_START_TIMEOUT_S: Final = 10.0
 """The time that the sandbox gets to start, on a busy machine."""
-DESCRIBE_S: Final = 10.0
+DESCRIBE_TIMEOUT_S: Final = 10.0
 """After this time, no further table is read for its types. The next call goes on."""
-_PATHS: Final = ("LD_LIBRARY_PATH", "PYTHONPATH")
+_SANDBOX_ENV_VARS: Final = ("LD_LIBRARY_PATH", "PYTHONPATH")
 """The only variables of the sandbox. Some installations need them to start."""
 
 
@@ -98,12 +98,12 @@ class _MoveToFrontSource:
     """A source that moves to the front of all sources when it has a partition: it probably has the next one, too."""
 
     source: DataSource
-    among: list[DataSource]
+    all_sources: list[DataSource]
 
-    def read(self, wanted: PartitionLookup) -> object | None:
-        value = self.source.read(wanted)
+    def read(self, request: PartitionLookup) -> object | None:
+        value = self.source.read(request)
         if value is not None:
-            self.among.sort(key=lambda place: place is not self)
+            self.all_sources.sort(key=lambda candidate: candidate is not self)
         return value
 
 
@@ -128,7 +128,9 @@ class Runner:
         self._folder, self._extracts = folder, {}
         limits = (str(self._settings.memory_mb), str(self._settings.seconds))
         command = [sys.executable, "-P", "-m", f"{__package__}.sandbox", str(folder), *limits]
-        self.sandbox = JobProcess(command, {name: os.environ[name] for name in _PATHS if name in os.environ})
+        self.sandbox = JobProcess(
+            command, {name: os.environ[name] for name in _SANDBOX_ENV_VARS if name in os.environ}
+        )
 
     def close(self) -> None:
         """End the sandbox, and delete the extracts."""
@@ -180,7 +182,7 @@ class Runner:
         match job:
             case ParseJob():
                 return msgspec.structs.replace(
-                    self._call_sandbox(START_S, sql=job.sql), context=self._context
+                    self._call_sandbox(SANDBOX_START_TIMEOUT_S, sql=job.sql), context=self._context
                 )
             case DescribeJob():
                 return self._describe_tables(job)
@@ -190,32 +192,32 @@ class Runner:
                 raise LocalProtocolError(f"this runner does not support {type(job).__name__} jobs")
 
     def _describe_tables(self, job: DescribeJob) -> JobResult:
-        ends, by_asset = time.monotonic() + DESCRIBE_S, dict[str, dict[str, str]]()
+        deadline, by_asset = time.monotonic() + DESCRIBE_TIMEOUT_S, dict[str, dict[str, str]]()
         with self._open_sources() as sources:
             for description in job.tables:
                 asset = description.table.asset
-                known, types = self._types.get(asset, (None, dict[str, str]()))
-                if known != description or not types:
+                cached_description, types = self._types.get(asset, (None, dict[str, str]()))
+                if cached_description != description or not types:
                     types = {}
                     # A query of the table says what is wrong with it.
                     with (
                         suppress(Exception, SystemExit),
                         tempfile.TemporaryDirectory(dir=self._folder) as folder,
                     ):
-                        if time.monotonic() < ends:
+                        if time.monotonic() < deadline:
                             types = infer_column_types(description, self._client, sources, Path(folder))
                 self._types[asset], by_asset[asset] = (description, types), types
         return JobResult(types=by_asset)
 
-    def _call_sandbox(self, more_s: float = 0.0, **job: Any) -> JobResult:
+    def _call_sandbox(self, extra_s: float = 0.0, **job: Any) -> JobResult:
         seconds = self._settings.seconds
         try:
-            done = self.sandbox.run_job(job, seconds + more_s, self._is_cancelled)
+            result = self.sandbox.run_job(job, seconds + extra_s, self._is_cancelled)
         except JobProcessError as exc:
             self._clear_work_folder()
             if self._is_cancelled():
                 raise _JobCanceledError from exc
-            if exc.late:
+            if exc.timed_out:
                 return JobResult("query_timeout", f"The query timed out after {seconds} s.")
             if "views" not in job:
                 return JobResult(
@@ -226,10 +228,10 @@ class Runner:
                 "The query process exited unexpectedly, probably because it ran out of memory.",
                 private=str(exc),
             )
-        if done.worn:
+        if result.worn:
             self.sandbox.close()
         # Only the runner says that a version was made.
-        return msgspec.structs.replace(done, private="", version="", rows_made=0, worn=False, parts=[])
+        return msgspec.structs.replace(result, private="", version="", rows_made=0, worn=False, parts=[])
 
     def _clear_work_folder(self) -> None:
         for path in (self._folder / "work").iterdir():
@@ -245,24 +247,24 @@ class Runner:
             self._move_to_memory()
             extract = self._get_or_build_extract(job)
         warning = extract_values.check_pseudonym_keys(
-            extract.served[asset] for asset in {asset for _, asset in job.names}
+            extract.tables[asset] for asset in {asset for _, asset in job.names}
         )
-        done = self._run_query_on_extract(extract, job)
-        return done if done.code else msgspec.structs.replace(done, message=warning)
+        result = self._run_query_on_extract(extract, job)
+        return result if result.code else msgspec.structs.replace(result, message=warning)
 
     def _run_query_on_extract(self, extract: Extract, job: QueryJob) -> JobResult:
         views = [(parts, extract.files[asset]) for parts, asset in job.names]
         if job.make is None:
             return self._call_sandbox(sql=job.sql, views=views, rows=job.rows, size=job.rows_bytes)
-        making = extracts.begin_result_write(extract, self._client, job.make, Path(self._settings.results))
+        pending = extracts.begin_result_write(extract, self._client, job.make, Path(self._settings.results))
         try:
-            done = self._call_sandbox(sql=job.sql, views=views, keep=True)
+            result = self._call_sandbox(sql=job.sql, views=views, keep=True)
             # Nothing changes the file while it is read.
             self.sandbox.close()
             return (
-                done
-                if done.code
-                else extracts.commit_result(making, self._folder / "work" / "result.parquet")
+                result
+                if result.code
+                else extracts.commit_result(pending, self._folder / "work" / "result.parquet")
             )
         finally:
             self._clear_work_folder()
@@ -272,21 +274,23 @@ class Runner:
         intent = job.extract.answer.intent
         for old_intent in job.outdated:
             self._evict_extract(old_intent)
-        made_from, extract = self._compute_extract_cache_key(job), None
-        if intent in self._extracts and self._extracts[intent][0] == made_from:
+        cache_key, extract = self._compute_extract_cache_key(job), None
+        if intent in self._extracts and self._extracts[intent][0] == cache_key:
             extract = self._extracts.pop(intent)[1]
         self._evict_extract(intent)
-        self._extracts[intent] = made_from, (extract := extract or self._build_extract(job))
+        self._extracts[intent] = cache_key, (extract := extract or self._build_extract(job))
         for old in list(self._extracts)[:-EXTRACTS_MAX]:
             self._evict_extract(old)
         return extract
 
     def _compute_extract_cache_key(self, job: QueryJob) -> bytes:
         """A digest of all that can differ under one intent: a later permit may allow less, and a key may be new."""
-        answer = job.extract.answer
-        values = fetch_permit_values(self._client, answer.intent) if answer.intent else None
+        response = job.extract.answer
+        values = fetch_permit_values(self._client, response.intent) if response.intent else None
         tables = sorted(job.tables, key=lambda table: table.asset)
-        return hashlib.sha256(msgspec.json.encode([answer.outputs, tables, values], order="sorted")).digest()
+        return hashlib.sha256(
+            msgspec.json.encode([response.outputs, tables, values], order="sorted")
+        ).digest()
 
     def _evict_extract(self, intent: str) -> None:
         if intent in self._extracts:
@@ -308,10 +312,10 @@ class Runner:
         """The places with data, as they are now. Projects come last, because they take seconds to load."""
         paths = [path for path in (first, self._settings.results, *self._settings.data) if path]
         sources = [*create_sources([path for path in paths if not path.endswith(".py")]), *self._projects]
-        places: list[DataSource] = []
-        places += [_MoveToFrontSource(source, places) for source in sources]
+        ordered_sources: list[DataSource] = []
+        ordered_sources += [_MoveToFrontSource(source, ordered_sources) for source in sources]
         try:
-            yield places
+            yield ordered_sources
         finally:
             for project in self._projects:
                 project.release()
@@ -319,14 +323,16 @@ class Runner:
 
 def main(settings: RunnerSettings, kind: type[Runner] = Runner) -> None:
     # The project gets neither the jobs nor the pipe for the answers.
-    jobs, answers = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
+    jobs, responses = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     runner = kind(settings)
     try:
-        while select.select([jobs], [], [], IDLE_S)[0] and (line := jobs.readline()):
-            answers.write(msgspec.json.encode(runner.handle_job(msgspec.json.decode(line, type=Job))) + b"\n")
-            answers.flush()
+        while select.select([jobs], [], [], IDLE_TIMEOUT_S)[0] and (line := jobs.readline()):
+            responses.write(
+                msgspec.json.encode(runner.handle_job(msgspec.json.decode(line, type=Job))) + b"\n"
+            )
+            responses.flush()
     finally:
         runner.close()
 

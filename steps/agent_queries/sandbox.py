@@ -5,7 +5,7 @@ It sees the extracts of one agent, and nothing else.
     python -m comity.steps.agent_queries.sandbox FOLDER MEMORY_MB CPU_S
 
 It reads `FOLDER/tables` and writes `FOLDER/work`. Each line of its input is a job, which it answers with a line in the
-form of `Done`. It imports nothing after it is confined.
+form of `JobResult`. It imports nothing after it is confined.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ ROWS_BYTES_MAX: Final = 1_048_576
 """The rows of any answer as JSON. A job may allow less for all rows but the first."""
 COLUMNS_MAX: Final = 2_000
 DETAIL_CHARS: Final = 1_000
-RESULT: Final = "result.parquet"
-_BESIDE_MB: Final = 512
+RESULT_FILE: Final = "result.parquet"
+_OVERHEAD_MB: Final = 512
 """Memory beside DuckDB's own account: Python, the stacks of threads, and the answer."""
 _THREADS_MAX: Final = 4
-_EXACT: Final = 2**53
+_EXACT_INTEGER_MAX: Final = 2**53
 _INTEGERS: Final = ("TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT")
 _NUMBERS: Final = frozenset({"BOOLEAN", "FLOAT", "DOUBLE", *_INTEGERS, *(f"U{size}" for size in _INTEGERS)})
-_PLAIN: Final = ("DATE", "DECIMAL", "INTERVAL", "TIME", "UUID")
+_NON_TEXT_TYPE_PREFIXES: Final = ("DATE", "DECIMAL", "INTERVAL", "TIME", "UUID")
 """The beginnings of types whose text cannot be a sentence."""
 
 
@@ -54,7 +54,7 @@ class Sandbox:
     """A database in memory, with views of one extract at a time."""
 
     def __init__(self, work: Path, memory_mb: int, threads: int) -> None:
-        self._work = work
+        self._work_folder = work
         self._settings: dict[str, Any] = {
             "temp_directory": str(work / "spilled"),
             "max_temp_directory_size": f"{FILE_BYTES_MAX}B",
@@ -73,11 +73,11 @@ class Sandbox:
         database = duckdb.connect(config=self._settings)
         database.execute("SET TimeZone = 'UTC'")
         for parts, files in views:
-            *above, _ = names = [quote_identifier(part) for part in parts]
-            if len(above) > 1 and parts[0].lower() != "memory":
-                database.execute(f"ATTACH IF NOT EXISTS ':memory:' AS {above[0]}")
-            if above:
-                database.execute(f"CREATE SCHEMA IF NOT EXISTS {'.'.join(above)}")
+            *qualifiers, _ = names = [quote_identifier(part) for part in parts]
+            if len(qualifiers) > 1 and parts[0].lower() != "memory":
+                database.execute(f"ATTACH IF NOT EXISTS ':memory:' AS {qualifiers[0]}")
+            if qualifiers:
+                database.execute(f"CREATE SCHEMA IF NOT EXISTS {'.'.join(qualifiers)}")
             read = (
                 f"read_parquet([{', '.join(map(quote_literal, files))}], union_by_name = true,"
                 " hive_partitioning = false)"
@@ -85,7 +85,7 @@ class Sandbox:
             database.execute(
                 f"CREATE VIEW IF NOT EXISTS {'.'.join(names)} AS SELECT {read_select_list(files)} FROM {read}"
             )
-        paths = [*(file for _, files in views for file in files), self._work / RESULT]
+        paths = [*(file for _, files in views for file in files), self._work_folder / RESULT_FILE]
         database.execute(f"SET allowed_paths = [{', '.join(map(quote_literal, paths))}]")
         database.execute("SET enable_external_access = false")
         database.execute("SET lock_configuration = true")
@@ -132,21 +132,23 @@ class Sandbox:
         columns = self._describe_columns(f"query({quote_literal(sql)})")
         if len(columns) > COLUMNS_MAX:
             raise StatementError("answer_large", f"The result exceeds the limit of {COLUMNS_MAX} columns.")
-        answer: dict[str, Any] = {"columns": columns}
+        response: dict[str, Any] = {"columns": columns}
         if keep:
             self._write_result(sql, columns)
         else:
-            answer |= self._fetch_rows(sql, [kind for _, kind in columns], rows, size) if rows else {}
-            known = {
+            response |= (
+                self._fetch_rows(sql, [sql_type for _, sql_type in columns], rows, size) if rows else {}
+            )
+            table_columns = {
                 tuple(parts): [
                     name for name, _ in self._describe_columns(".".join(map(quote_identifier, parts)))
                 ]
                 for parts, _ in views
             }
             result = [name for name, _ in columns]
-            traced = zip(result, trace_statement_sources(sql, result, known), strict=True)
-            answer["notes"] = [{"name": name, "sources": read} for name, read in traced]
-        return answer
+            traced = zip(result, trace_statement_sources(sql, result, table_columns), strict=True)
+            response["notes"] = [{"name": name, "sources": read} for name, read in traced]
+        return response
 
     def _describe_columns(self, table: str) -> list[tuple[str, str]]:
         """The name and the type of each column. The database makes the names differ."""
@@ -157,22 +159,26 @@ class Sandbox:
 
     def _write_result(self, sql: str, columns: list[tuple[str, str]]) -> None:
         query, names = f"query({quote_literal(sql)})", [name for name, _ in columns]
-        kinds = self._database.sql(f"FROM {query}").types
-        self._database.execute(build_result_copy_sql(query, names, kinds, self._work / RESULT))
-
-    def _fetch_rows(self, sql: str, kinds: list[str], most: int, bytes_max: int) -> dict[str, Any]:
-        """The first rows of a result as JSON can hold them, and why others are left out."""
-        shown = ", ".join(
-            f"#{place}" if kind in _NUMBERS else f"left(#{place}::VARCHAR, {CELL_CHARS_MAX + 1})"
-            for place, kind in enumerate(kinds, 1)
+        sql_types = self._database.sql(f"FROM {query}").types
+        self._database.execute(
+            build_result_copy_sql(query, names, sql_types, self._work_folder / RESULT_FILE)
         )
-        fetched = self._database.execute(f"SELECT {shown} FROM query({quote_literal(sql)}) LIMIT {most + 1}")
+
+    def _fetch_rows(self, sql: str, sql_types: list[str], rows_max: int, bytes_max: int) -> dict[str, Any]:
+        """The first rows of a result as JSON can hold them, and why others are left out."""
+        select_list = ", ".join(
+            f"#{position}" if sql_type in _NUMBERS else f"left(#{position}::VARCHAR, {CELL_CHARS_MAX + 1})"
+            for position, sql_type in enumerate(sql_types, 1)
+        )
+        cursor = self._database.execute(
+            f"SELECT {select_list} FROM query({quote_literal(sql)}) LIMIT {rows_max + 1}"
+        )
         rows: list[list[Any]] = []
-        size, cut = 0, ""
-        while (row := fetched.fetchone()) is not None:
-            if len(rows) == most:
-                return {"rows": rows, "cut": f"the result has more than {most} rows"}
-            values = [_to_json_cell(value, kind) for value, kind in zip(row, kinds, strict=True)]
+        size, truncation_reason = 0, ""
+        while (row := cursor.fetchone()) is not None:
+            if len(rows) == rows_max:
+                return {"rows": rows, "cut": f"the result has more than {rows_max} rows"}
+            values = [_to_json_cell(value, sql_type) for value, sql_type in zip(row, sql_types, strict=True)]
             size += len(json.dumps(values))
             if size > bytes_max and rows:
                 return {
@@ -187,16 +193,18 @@ class Sandbox:
                     " columns.",
                 )
             if any(isinstance(value, str) and len(value) > CELL_CHARS_MAX for value in row):
-                cut = f"a cell exceeds {CELL_CHARS_MAX} characters"
+                truncation_reason = f"a cell exceeds {CELL_CHARS_MAX} characters"
             rows.append(values)
-        return {"rows": rows, "cut": cut}
+        return {"rows": rows, "cut": truncation_reason}
 
 
-def _to_json_cell(value: Any, kind: str) -> Any:
+def _to_json_cell(value: Any, sql_type: str) -> Any:
     if isinstance(value, str):
-        return value if kind.startswith(_PLAIN) else {"cell": value[:CELL_CHARS_MAX]}
+        return value if sql_type.startswith(_NON_TEXT_TYPE_PREFIXES) else {"cell": value[:CELL_CHARS_MAX]}
     is_inexact = (
-        abs(value) > _EXACT if isinstance(value, int) else value is not None and not math.isfinite(value)
+        abs(value) > _EXACT_INTEGER_MAX
+        if isinstance(value, int)
+        else value is not None and not math.isfinite(value)
     )
     return str(value) if is_inexact else value
 
@@ -222,17 +230,17 @@ def main(folder: Path, memory_mb: int, cpu_s: int) -> None:
     if not has_one_thread():
         # Some releases of DuckDB open a connection with threads when they are imported.
         duckdb.default_connection().close()
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    walls = confine_process(
-        folder / "tables", folder / "work", (2 * memory_mb + _BESIDE_MB) * 1_048_576, 3 * cpu_s + 5
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    protections = confine_process(
+        folder / "tables", folder / "work", (2 * memory_mb + _OVERHEAD_MB) * 1_048_576, 3 * cpu_s + 5
     )
     sandbox = Sandbox(folder / "work", memory_mb, threads)
     # The error output is the node's log. It is only for the reason why this process does not start.
-    os.dup2(nowhere, 2)
+    os.dup2(devnull, 2)
     for line in sys.stdin.buffer:
-        answer = _run_job_catching_errors(sandbox, json.loads(line), str(folder))
-        is_worn = time.process_time() > 2 * cpu_s or answer.get("code") == "query_memory"
-        sys.stdout.write(json.dumps(answer | {"walls": walls, "worn": is_worn}) + "\n")
+        response = _run_job_catching_errors(sandbox, json.loads(line), str(folder))
+        needs_restart = time.process_time() > 2 * cpu_s or response.get("code") == "query_memory"
+        sys.stdout.write(json.dumps(response | {"walls": protections, "worn": needs_restart}) + "\n")
         sys.stdout.flush()
 
 

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from comity.steps.tables.duckdb_types import (
-    NESTED,
-    OPAQUE,
-    WHOLE,
+    HUGE_INTEGER_TYPES,
+    NESTED_TYPE_IDS,
+    OPAQUE_TYPES,
     build_type_markers,
     get_child_types,
     get_type_marker,
@@ -23,7 +23,7 @@ from comity.steps.tables.duckdb_types import (
     quote_literal,
 )
 
-RESULT_TYPES: Final = "comity.result_types"
+RESULT_TYPES_KEY: Final = "comity.result_types"
 """The entry of a result's metadata with its marks and the categories of its leaves: JSON, in hex."""
 _ARRAY: Final = re.compile(r"\[\d+\]")
 """An array becomes a list. Arrow cannot read the missing arrays in a file of DuckDB."""
@@ -41,9 +41,9 @@ def read_select_list(files: Sequence[str]) -> str:
     return file.read_bytes().decode() if file.exists() else "*"
 
 
-def strip_enum_categories(kind: str) -> str:
+def strip_enum_categories(sql_type: str) -> str:
     """A type without the categories of an ENUM. They are cells, and an answer marks every cell as data."""
-    return _CATEGORIES.sub("ENUM", kind)
+    return _CATEGORIES.sub("ENUM", sql_type)
 
 
 def format_nested_type(nesting: str, inner: Sequence[tuple[str, str]], size: int | None = None) -> str:
@@ -53,13 +53,14 @@ def format_nested_type(nesting: str, inner: Sequence[tuple[str, str]], size: int
     if nesting == "map":
         return f"MAP({inner[0][1]}, {inner[1][1]})"
     fields = (
-        f"{quote_identifier(name or f'element{place}')} {kind}" for place, (name, kind) in enumerate(inner, 1)
+        f"{quote_identifier(name or f'element{position}')} {sql_type}"
+        for position, (name, sql_type) in enumerate(inner, 1)
     )
     return f"STRUCT({', '.join(fields)})"
 
 
-def build_result_copy_sql(query: str, names: Sequence[str], kinds: Sequence[Any], file: Path) -> str:
-    """The statement that writes the result of a query into a Parquet file, for `column_types.result_in`.
+def build_result_copy_sql(query: str, names: Sequence[str], sql_types: Sequence[Any], file: Path) -> str:
+    """The statement that writes the result of a query into a Parquet file, for `column_types.read_query_result`.
 
     Args:
         query: a table in SQL.
@@ -68,35 +69,36 @@ def build_result_copy_sql(query: str, names: Sequence[str], kinds: Sequence[Any]
     Raises:
         ValueError: a column has a type that no version can keep.
     """
-    marks = build_type_markers(names, kinds)
-    kept: list[str] = []
+    type_hints = build_type_markers(names, sql_types)
+    select_list: list[str] = []
     categories: dict[str, list[list[str]]] = {}
-    for place, (name, kind) in enumerate(zip(names, kinds, strict=True), 1):
-        if lost := sorted(OPAQUE.intersection(marks.get(name, ()))):
+    for position, (name, sql_type) in enumerate(zip(names, sql_types, strict=True), 1):
+        if unsupported := sorted(OPAQUE_TYPES.intersection(type_hints.get(name, ()))):
             raise ValueError(
-                f"column {name!r} has type {lost[0]}, which cannot be stored in an asset version; cast it to"
+                f"column {name!r} has type {unsupported[0]}, which cannot be stored in an asset version; cast it to"
                 " another type"
             )
-        kept.append(
-            f"#{place}{f'::{_get_lossless_parquet_type(kind)}' if name in marks or _ARRAY.search(str(kind)) else ''}"
+        select_list.append(
+            f"#{position}{f'::{_get_lossless_parquet_type(sql_type)}' if name in type_hints or _ARRAY.search(str(sql_type)) else ''}"
             f" AS {quote_identifier(name)}"
         )
         categories[name] = [
-            leaf.children[0][1] if leaf.id == "enum" else [] for leaf in iter_leaf_types(kind)
+            leaf.children[0][1] if leaf.id == "enum" else [] for leaf in iter_leaf_types(sql_type)
         ]
-    types = quote_literal(json.dumps([marks, categories]).encode().hex())
-    options = f"FORMAT parquet, USE_TMP_FILE false, KV_METADATA {{{quote_literal(RESULT_TYPES)}: {types}}}"
-    return (
-        f"COPY (SELECT {', '.join(kept)} FROM {query}) TO {quote_literal(file)} ({options})"  # quoted names
+    types = quote_literal(json.dumps([type_hints, categories]).encode().hex())
+    options = (
+        f"FORMAT parquet, USE_TMP_FILE false, KV_METADATA {{{quote_literal(RESULT_TYPES_KEY)}: {types}}}"
     )
+    return f"COPY (SELECT {', '.join(select_list)} FROM {query}) TO {quote_literal(file)} ({options})"  # quoted names
 
 
-def _get_lossless_parquet_type(kind: Any) -> str:
+def _get_lossless_parquet_type(sql_type: Any) -> str:
     """A type in which Parquet keeps all values. It would round whole numbers of 128 bits, and intervals."""
-    if kind.id in NESTED:
+    if sql_type.id in NESTED_TYPE_IDS:
         return format_nested_type(
-            kind.id, [(name, _get_lossless_parquet_type(inner)) for name, inner in get_child_types(kind)]
+            sql_type.id,
+            [(name, _get_lossless_parquet_type(inner)) for name, inner in get_child_types(sql_type)],
         )
-    if mark := get_type_marker(kind):
-        return "DECIMAL(38, 0)" if mark in WHOLE else "VARCHAR"
-    return "INTEGER" if kind.id == "null" else str(kind)
+    if type_hint := get_type_marker(sql_type):
+        return "DECIMAL(38, 0)" if type_hint in HUGE_INTEGER_TYPES else "VARCHAR"
+    return "INTEGER" if sql_type.id == "null" else str(sql_type)

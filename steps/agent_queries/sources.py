@@ -27,8 +27,8 @@ from comity.steps.engines.reading import load_and_measure_partition
 from comity.steps.lifecycle.reading import KeyLookup
 from comity.steps.storage.content_digest import compute_content_digest
 from comity.steps.storage.disk.asset_folder import (
-    APART_FOLDER,
-    SIDECAR_ENDING,
+    ISOLATED_FOLDER,
+    SIDECAR_SUFFIX,
     AssetFolder,
     get_results_folder,
     list_earlier_versions,
@@ -43,7 +43,13 @@ from comity.steps.storage.duckdb.connection import open_duckdb
 from comity.steps.storage.duckdb.storage import DuckDBStorage
 from comity.steps.storage.duckdb.versions import read_all_rows
 from comity.steps.storage.exchange.location import build_copy_name
-from comity.steps.storage.interfaces import NO_KEY, UNBOUND, AssetPartition, FileError, MeasuredVersion
+from comity.steps.storage.interfaces import (
+    KEY_UNAVAILABLE_MESSAGE,
+    UNBOUND,
+    AssetPartition,
+    FileError,
+    MeasuredVersion,
+)
 from comity.steps.storage.samples_and_previews import is_isolated_folder
 from comity.steps.tables.arrow import ReadLimits, Table, pa, parse_table, parse_written_table
 from comity.steps.tables.csv_cells import get_quoted_columns, parse_iso_datetimes
@@ -57,10 +63,10 @@ from comity.steps.tables.parquet_batches import ParquetTable
 
 PARTNER_BYTES_MAX: Final = 2 * 1_024**3
 """One partition of a partner's table in memory: a few compressed bytes may stand for any number of values."""
-ALIKE_MAX: Final = 32
+CANDIDATE_TABLES_MAX: Final = 32
 """Tables of a database that are tried for an asset because they have its columns. Each is read as a whole."""
-_PARQUET: Final = b"PAR1"
-_COLUMNS: Final = """
+_PARQUET_MAGIC: Final = b"PAR1"
+_COLUMNS_SQL: Final = """
 SELECT table_schema, table_name, column_name FROM information_schema.columns
 WHERE table_schema NOT IN ('comity', 'comity_versions') ORDER BY ALL
 """
@@ -71,7 +77,7 @@ ContentCheck: TypeAlias = Callable[[str, int], ReadResponse]
 
 @dataclass(frozen=True, slots=True)
 class PartitionLookup:
-    """One partition of a table. `way` names the place of results that are kept apart, as `kept_in` does."""
+    """One partition of a table. `way` names the place of results that are kept apart, as `get_output_folder` does."""
 
     table: ExtractTableSpec
     partition: str
@@ -91,7 +97,7 @@ class PartitionLookup:
         if not isinstance(file, SealedFile):
             return file
         if self.key_of is None or (key := self.key_of(file.heading)) is None:
-            raise FileError(f"{file.path} {NO_KEY}")
+            raise FileError(f"{file.path} {KEY_UNAVAILABLE_MESSAGE}")
         return file.decrypt(key)
 
     def fetch_recorded_media_type(self) -> str:
@@ -100,7 +106,7 @@ class PartitionLookup:
 
 
 class DataSource(Protocol):
-    def read(self, wanted: PartitionLookup) -> object | None:
+    def read(self, request: PartitionLookup) -> object | None:
         """The table that the node admits; None if this place has none."""
         ...
 
@@ -116,11 +122,11 @@ def open_version_file(
     """The open file of an own version that is in place or kept, or its plaintext. It has the recorded digest."""
     path = AssetName.from_id(job.asset).unescaped_parts
     for root in filter(Path.is_absolute, map(Path, (*settings.data, settings.results))):
-        for place in _FolderSource(root).iter_candidate_paths(job.asset, path, job.partition):
+        for location in _FolderSource(root).iter_candidate_paths(job.asset, path, job.partition):
             for candidate in (
-                get_results_folder(place) / version.digest,
-                place,
-                *list_earlier_versions(place),
+                get_results_folder(location) / version.digest,
+                location,
+                *list_earlier_versions(location),
             ):
                 with contextlib.suppress(OSError, FileError):
                     sealed = parse_sealed_file(candidate, file := OpenFile(candidate))
@@ -160,17 +166,19 @@ class _FolderSource:
         self._root = root
         self._files: dict[tuple[str, str], list[Path]] = {}
 
-    def read(self, wanted: PartitionLookup) -> object | None:
-        for path in self.iter_candidate_paths(wanted.table.asset, wanted.path, wanted.partition, wanted.way):
+    def read(self, request: PartitionLookup) -> object | None:
+        for path in self.iter_candidate_paths(
+            request.table.asset, request.path, request.partition, request.way
+        ):
             file = (
                 read_own_version(path)
-                if wanted.table.is_own and path.suffix != ".csv"
+                if request.table.is_own and path.suffix != ".csv"
                 else read_version_into_memory(path)
             )
-            if file is not None and (answer := wanted.check(file.digest, file.size)).admitted:
+            if file is not None and (response := request.check(file.digest, file.size)).admitted:
                 return load_table_from_file(
-                    wanted.decrypt_if_sealed(file),
-                    None if wanted.table.is_own else ReadLimits(PARTNER_BYTES_MAX, answer.rows),
+                    request.decrypt_if_sealed(file),
+                    None if request.table.is_own else ReadLimits(PARTNER_BYTES_MAX, response.rows),
                 )
         return None
 
@@ -178,13 +186,13 @@ class _FolderSource:
         self, asset: str, path: Sequence[str], partition: str, way: str = ""
     ) -> Iterator[Path]:
         """The usual places of a version, and then the files whose records name it."""
-        own, writer = AssetFolder(self._root, shared=False), AssetName.from_id(asset).member
-        for form in FORMATS.values():
+        asset_folder, writer = AssetFolder(self._root, shared=False), AssetName.from_id(asset).member
+        for file_format in FORMATS.values():
             with contextlib.suppress(ConfigError):
                 if is_isolated_folder(way):
-                    yield own.get_isolated_folder(way).resolve_path(path, partition, form)
-                yield own.resolve_path(path, partition, form)
-                yield self._root / build_copy_name([writer, *path], partition, form)
+                    yield asset_folder.get_isolated_folder(way).resolve_path(path, partition, file_format)
+                yield asset_folder.resolve_path(path, partition, file_format)
+                yield self._root / build_copy_name([writer, *path], partition, file_format)
         slot = asset, partition
         known = self._files.get(slot, [])
         yield from known
@@ -194,11 +202,11 @@ class _FolderSource:
     def _index_sidecars(self) -> None:
         self._files = {}
         for folder, folders, names in os.walk(self._root):
-            folders[:] = [name for name in folders if name == APART_FOLDER or not name.startswith(".")]
+            folders[:] = [name for name in folders if name == ISOLATED_FOLDER or not name.startswith(".")]
             for name in names:
-                file = Path(folder, name.removesuffix(SIDECAR_ENDING))
+                file = Path(folder, name.removesuffix(SIDECAR_SUFFIX))
                 if (
-                    name.endswith(SIDECAR_ENDING)
+                    name.endswith(SIDECAR_SUFFIX)
                     and (version := read_materialization_record(file)) is not None
                 ):
                     self._files.setdefault((version.asset, version.partition), []).append(file)
@@ -208,7 +216,7 @@ def load_table_from_file(file: InMemoryFile | LargeFile, bounds: ReadLimits | No
     """The table in a file of Parquet or CSV that the node has admitted."""
     if isinstance(file, LargeFile) and file.path.suffix != ".csv":
         return ParquetTable(file.opened)
-    if file.data.startswith(_PARQUET):
+    if file.data.startswith(_PARQUET_MAGIC):
         return with_default_pandas_kind(parse_table(file.data, "parquet", as_arrow=True, bounds=bounds))
     return with_default_pandas_kind(_parse_csv_table(file.data, bounds))
 
@@ -218,12 +226,12 @@ def _parse_csv_table(data: bytes, bounds: ReadLimits | None) -> Table:
     frame: Any = parse_table(data, "csv", as_arrow=False, bounds=bounds)
     texts = parse_written_table(data, "csv")
     quoted_names, columns = get_quoted_columns(texts), list(texts.columns)
-    for place, name in enumerate(texts.column_names):
+    for index, name in enumerate(texts.column_names):
         # A number that is too large for Arrow stays a text.
         with contextlib.suppress(*ARROW_ERRORS):
-            columns[place] = pa.chunked_array([pa.array(frame.iloc[:, place], from_pandas=True)])
+            columns[index] = pa.chunked_array([pa.array(frame.iloc[:, index], from_pandas=True)])
         if name not in quoted_names:
-            columns[place] = parse_iso_datetimes(columns[place])
+            columns[index] = parse_iso_datetimes(columns[index])
     return pa.table(columns, names=texts.column_names)
 
 
@@ -233,43 +241,50 @@ class _DuckDBSource:
     def __init__(self, path: Path) -> None:
         self._path = path
 
-    def read(self, wanted: PartitionLookup) -> object | None:
-        own = DuckDBStorage(self._path)
+    def read(self, request: PartitionLookup) -> object | None:
+        main_storage = DuckDBStorage(self._path)
         for storage in (
-            (own.with_isolated_storage(wanted.way), own) if is_isolated_folder(wanted.way) else (own,)
+            (main_storage.with_isolated_storage(request.way), main_storage)
+            if is_isolated_folder(request.way)
+            else (main_storage,)
         ):
-            kept = storage.load_current_table(AssetPartition(wanted.path, wanted.partition))
-            if kept is not None and wanted.matches_record(kept.digest):
-                return kept.to_typed_table()
-        for name, table in self._iter_candidate_tables(wanted):
+            stored = storage.load_current_table(AssetPartition(request.path, request.partition))
+            if stored is not None and request.matches_record(stored.digest):
+                return stored.to_typed_table()
+        for name, table in self._iter_candidate_tables(request):
             with contextlib.suppress(UnhashableError):
                 content = compute_content_digest(table)
-                if (answer := wanted.check(content.digest, content.size)).admitted:
+                if (response := request.check(content.digest, content.size)).admitted:
                     return cast("object", table)
-                if is_engine_table(answer.media_type):
+                if is_engine_table(response.media_type):
                     with open_duckdb(self._path, writes=False) as connection:
                         target = ConnectedTable(
                             DuckDBEngine(connection), name, engine_table.Table(name, connection)
                         )
-                        content, rows = load_and_measure_partition(target, {}, answer.media_type)
-                    if wanted.matches_record(content):
+                        content, rows = load_and_measure_partition(target, {}, response.media_type)
+                    if request.matches_record(content):
                         return rows
         return None
 
-    def _iter_candidate_tables(self, wanted: PartitionLookup) -> Iterator[tuple[tuple[str, str], Table]]:
+    def _iter_candidate_tables(self, request: PartitionLookup) -> Iterator[tuple[tuple[str, str], Table]]:
         """The tables and views that are named like the asset, and then those with its columns, as under an alias."""
         columns: dict[tuple[str, str], set[str]] = {}
         with open_duckdb(self._path, writes=False) as connection:
-            for schema, name, column in connection.execute(_COLUMNS).fetchall():
+            for schema, name, column in connection.execute(_COLUMNS_SQL).fetchall():
                 columns.setdefault((schema, name), set()).add(column.casefold())
-        recorded = {name.casefold() for name in wanted.table.columns}
-        named = [key for key in columns if key[1].lower() == wanted.path[-1].lower()]
-        alike = [key for key in columns if recorded and recorded <= columns[key] and key not in named]
-        for candidate in [*named, *sorted(alike, key=lambda candidate: len(columns[candidate]))[:ALIKE_MAX]]:
+        recorded = {name.casefold() for name in request.table.columns}
+        name_matches = [key for key in columns if key[1].lower() == request.path[-1].lower()]
+        column_matches = [
+            key for key in columns if recorded and recorded <= columns[key] and key not in name_matches
+        ]
+        for candidate in [
+            *name_matches,
+            *sorted(column_matches, key=lambda candidate: len(columns[candidate]))[:CANDIDATE_TABLES_MAX],
+        ]:
             source, table = ".".join(map(quote_identifier, candidate)), None
             # A table that cannot be read may belong to another asset.
             with (
-                contextlib.nullcontext() if candidate in named else contextlib.suppress(FileError),
+                contextlib.nullcontext() if candidate in name_matches else contextlib.suppress(FileError),
                 open_duckdb(self._path, writes=False) as connection,
             ):
                 table = with_relation_type_markers(

@@ -12,9 +12,9 @@ from comity.node.sql_tracing.columns import ALL_COLUMNS
 from comity.node.sql_tracing.sources import trace_column_sources
 from comity.protocol.errors import ComityError
 
-TABLE_FUNCTIONS: Final = ("generate_series", "json_each", "json_tree", "range", "unnest")
+ALLOWED_TABLE_FUNCTIONS: Final = ("generate_series", "json_each", "json_tree", "range", "unnest")
 """The functions that may stand for a table. The others read files, run further SQL, or change settings."""
-_QUERIES: Final = frozenset({"SELECT_NODE", "SET_OPERATION_NODE", "RECURSIVE_CTE_NODE", "CTE_NODE"})
+_QUERY_NODE_TYPES: Final = frozenset({"SELECT_NODE", "SET_OPERATION_NODE", "RECURSIVE_CTE_NODE", "CTE_NODE"})
 
 
 class StatementError(ComityError):
@@ -26,53 +26,53 @@ class StatementError(ComityError):
 
 
 def _walk_syntax_tree(
-    value: Any, local: frozenset[str] = frozenset()
+    value: Any, cte_names: frozenset[str] = frozenset()
 ) -> Iterator[tuple[dict[str, Any], frozenset[str]]]:
     """Every part of a tree, with the names that WITH defines for it."""
     if isinstance(value, list):
         for child in cast("list[object]", value):
-            yield from _walk_syntax_tree(child, local)
+            yield from _walk_syntax_tree(child, cte_names)
     elif isinstance(value, dict):
-        part = cast("dict[str, Any]", value)
-        yield part, local
-        for entry in part.get("cte_map", {}).get("map", ()):
-            yield from _walk_syntax_tree(entry["value"], local)
-            local |= {entry["key"].lower()}
-        local |= {part.get("cte_name", "").lower()}
-        yield from _walk_syntax_tree([child for name, child in part.items() if name != "cte_map"], local)
+        node = cast("dict[str, Any]", value)
+        yield node, cte_names
+        for entry in node.get("cte_map", {}).get("map", ()):
+            yield from _walk_syntax_tree(entry["value"], cte_names)
+            cte_names |= {entry["key"].lower()}
+        cte_names |= {node.get("cte_name", "").lower()}
+        yield from _walk_syntax_tree([child for name, child in node.items() if name != "cte_map"], cte_names)
 
 
 def list_referenced_tables(tree: Any) -> list[list[str]]:
     """The tables of a query, each name in its parts, without the names that WITH defines.
 
     Raises:
-        StatementError: a part is not a query, is a SHOW without one, or is a function outside `TABLE_FUNCTIONS`.
+        StatementError: a part is not a query, is a SHOW without one, or is a function outside `ALLOWED_TABLE_FUNCTIONS`.
     """
     tables: dict[tuple[str, ...], None] = {}
-    for part, local in _walk_syntax_tree(tree):
-        kind = part.get("type")
+    for node, cte_names in _walk_syntax_tree(tree):
+        kind = node.get("type")
         if not isinstance(kind, str):
             continue
-        if kind.endswith("_NODE") and kind not in _QUERIES:
+        if kind.endswith("_NODE") and kind not in _QUERY_NODE_TYPES:
             raise StatementError(
                 "not_a_query", f"{kind.partition('_')[0]} statements are not allowed. Use a single SELECT."
             )
         if kind == "TABLE_FUNCTION":
-            name = part["function"].get("function_name")
-            if name not in TABLE_FUNCTIONS:
-                why = (
+            name = node["function"].get("function_name")
+            if name not in ALLOWED_TABLE_FUNCTIONS:
+                message = (
                     f"The table function {name} is not allowed. Query assets, or use one of these functions:"
-                    f" {', '.join(TABLE_FUNCTIONS)}."
+                    f" {', '.join(ALLOWED_TABLE_FUNCTIONS)}."
                 )
-                raise StatementError("not_a_query", why)
-        if kind == "SHOW_REF" and not part.get("query"):
+                raise StatementError("not_a_query", message)
+        if kind == "SHOW_REF" and not node.get("query"):
             raise StatementError(
                 "not_a_query", "SHOW is not allowed. To list the tables, use the `assets` tool."
             )
         if kind == "BASE_TABLE":
-            names = (part.get("catalog_name"), part.get("schema_name"), part.get("table_name"))
+            names = (node.get("catalog_name"), node.get("schema_name"), node.get("table_name"))
             parts = tuple(filter(None, names))
-            if len(parts) > 1 or (parts and parts[0].lower() not in local):
+            if len(parts) > 1 or (parts and parts[0].lower() not in cte_names):
                 tables[parts] = None
     return [list(parts) for parts in tables]
 
@@ -86,9 +86,11 @@ def trace_statement_sources(
         result: the names of the result's columns.
         tables: the columns of each table, by the parts of its name in the statement.
     """
-    known = {tuple(part.lower() for part in parts): names for parts, names in tables.items()}
+    columns_by_table = {tuple(node.lower() for node in parts): names for parts, names in tables.items()}
     all_names = {name for names in tables.values() for name in names}
-    columns = trace_column_sources(sql, "duckdb", lambda parts, _: known.get(parts), result).columns
+    columns = trace_column_sources(
+        sql, "duckdb", lambda parts, _: columns_by_table.get(parts), result
+    ).columns
     return [sorted(all_names if ALL_COLUMNS in read else all_names & read) for _, read in columns]
 
 

@@ -19,38 +19,38 @@ from comity.steps.tables.arrow import pa
 from comity.steps.tables.duckdb_types import quote_literal
 from comity.steps.tables.parquet_batches import ParquetTable, to_batch_reader, write_large_parquet
 
-ROWS_SEEN: Final = 1_000
+SAMPLE_ROWS: Final = 1_000
 """Rows that are looked at. Some types, such as an interval, show only in a column with a value."""
-_WITH_NAMES: Final = ("STRUCT", "UNION")
+_TYPES_WITH_FIELD_NAMES: Final = ("STRUCT", "UNION")
 """Types with names of fields. Such names may come from the values of rows that are withheld."""
 
 
 def infer_column_types(
-    wanted: TableToDescribe, client: NodeClient, sources: Sequence[DataSource], folder: Path
+    request: TableToDescribe, client: NodeClient, sources: Sequence[DataSource], folder: Path
 ) -> dict[str, str]:
     """The types of the permitted columns of a table; none if no source has it. `folder` is out of the sandbox's reach.
 
     Raises:
         Exception: whatever the project's own code raises.
     """
-    table, (partition,) = wanted.table, wanted.table.partitions
+    table, (partition,) = request.table, request.table.partitions
 
     def verify_content(digest: str, size: int) -> ReadResponse:
-        answer = client.verify_input(
-            ReadRequest("", table.asset, digest, size, partition, realm=wanted.realm)
+        response = client.verify_input(
+            ReadRequest("", table.asset, digest, size, partition, realm=request.realm)
         )
-        return replace(answer, admitted=answer.admitted and answer.bound)
+        return replace(response, admitted=response.admitted and response.bound)
 
-    way = "staged" if wanted.realm == PRODUCTION else wanted.realm
+    way = "staged" if request.realm == PRODUCTION else request.realm
     values = (source.read(PartitionLookup(table, partition, way, verify_content)) for source in sources)
     value = next((loaded for loaded in values if loaded is not None), None)
     if value is None:
         return {}
-    types, files = ExtractTypeConverter(wanted.permitted), [str(folder / "rows.parquet")]
+    types, files = ExtractTypeConverter(request.permitted), [str(folder / "rows.parquet")]
     rows = _read_sample_rows(types.normalize_input(value))
     with Path(files[0]).open("xb") as file:
-        kept = [name for name in rows.column_names if name in wanted.permitted.columns]
-        write_large_parquet(types.convert_for_parquet(rows.select(kept)), file)
+        permitted_columns = [name for name in rows.column_names if name in request.permitted.columns]
+        write_large_parquet(types.convert_for_parquet(rows.select(permitted_columns)), file)
     types.write_view_casts(files)
     with importlib.import_module("duckdb").connect(config={"threads": 1}) as database:
         read = f"read_parquet({quote_literal(files[0])}, hive_partitioning = false)"
@@ -65,11 +65,11 @@ def _read_sample_rows(table: Any) -> Any:
     if isinstance(table, pa.RecordBatchReader):
         reader: Any = table
         table = pa.Table.from_batches(list[Any](islice(reader, 1)), reader.schema)
-    return table.slice(0, ROWS_SEEN)
+    return table.slice(0, SAMPLE_ROWS)
 
 
-def _strip_field_names(kind: str) -> str:
+def _strip_field_names(sql_type: str) -> str:
     """A type, or only the outermost word of one that names fields."""
-    if not any(f"{word}(" in kind for word in _WITH_NAMES):
-        return kind
-    return "LIST" if kind.endswith("]") else kind.partition("(")[0]
+    if not any(f"{type_name}(" in sql_type for type_name in _TYPES_WITH_FIELD_NAMES):
+        return sql_type
+    return "LIST" if sql_type.endswith("]") else sql_type.partition("(")[0]

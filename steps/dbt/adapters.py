@@ -16,13 +16,13 @@ from comity.steps.engines.adapters.postgresql import PostgreSQLEngine
 from comity.steps.engines.adapters.spark import SparkEngine
 from comity.steps.engines.engine_base import Engine
 
-WITH_DRIVER: Final = ("duckdb", "postgres")
+DIRECT_DRIVER_ADAPTERS: Final = ("duckdb", "postgres")
 """The adapters whose driver Comity uses. Only there can it replace values, reduce a table, and load its rows."""
-_ENUMS: Final = "select oid, typarray from pg_type where typtype = 'e'"
+_ENUM_TYPES_SQL: Final = "select oid, typarray from pg_type where typtype = 'e'"
 
 
 def create_dbt_engine(adapter: Any) -> Engine:
-    if adapter.type() not in WITH_DRIVER:
+    if adapter.type() not in DIRECT_DRIVER_ADAPTERS:
         return _DbtSparkEngine(adapter) if adapter.type() == "spark" else _DbtGenericEngine(adapter)
     handle = adapter.connections.get_thread_connection().handle
     return _DbtPostgreSQLEngine(handle) if adapter.type() == "postgres" else DuckDBEngine(handle.cursor())
@@ -32,9 +32,9 @@ class _DbtPostgreSQLEngine(PostgreSQLEngine):
     def get_enum_replacement_types(self, rows: str) -> dict[str, str]:
         """A masked model is a new table, so its enums can become texts."""
         columns, enums = self.get_column_types(rows), dict[str | None, str]()
-        for enum, array in self.run(_ENUMS):
-            enums |= {self._types.get(enum): "text", self._types.get(array): "text[]"}
-        return {name: enums[kind] for name, kind in columns.items() if kind in enums}
+        for enum, array in self.run(_ENUM_TYPES_SQL):
+            enums |= {self._type_names.get(enum): "text", self._type_names.get(array): "text[]"}
+        return {name: enums[type_name] for name, type_name in columns.items() if type_name in enums}
 
 
 class _DbtSparkEngine(SparkEngine):
@@ -45,7 +45,10 @@ class _DbtSparkEngine(SparkEngine):
         return Engine.iter_row_batches(self, sql)
 
     def get_column_types(self, rows: str) -> dict[str, str]:
-        return {name: kind for name, kind, _ in self.run(f"describe query select * from {rows} comity_rows")}
+        return {
+            name: type_name
+            for name, type_name, _ in self.run(f"describe query select * from {rows} comity_rows")
+        }
 
     def iter_distinct_values(self, rows: str, column: str) -> Iterator[Any]:
         """The distinct values of a column of texts, such as counts that are stored as texts."""

@@ -13,14 +13,14 @@ if TYPE_CHECKING:
 
 
 def require_constraints_met(
-    model: DbtModel, columns: Sequence[str], withheld: Collection[str], replaced: Collection[str]
+    model: DbtModel, columns: Sequence[str], withheld: Collection[str], masked: Collection[str]
 ) -> None:
     """Raise `UnwritableError` if the restricted query violates a constraint on a withheld or replaced column."""
     conflicts: list[str] = []
     for constraint in model.list_constraints():
         covered = [name for name in columns if model.engine.fold_case(name) in constraint.columns]
         nulled = [name for name in covered if name in withheld]
-        changed = nulled or [name for name in covered if name in replaced]
+        changed = nulled or [name for name in covered if name in masked]
         if changed and _is_constraint_violated(model, constraint, covered, has_withheld=bool(nulled)):
             action, names = "withholds" if nulled else "masks", ", ".join(map(repr, changed))
             conflicts.append(
@@ -47,9 +47,9 @@ def _is_constraint_violated(
     if has_withheld and constraint.kind != "check":
         return constraint.kind in ("not_null", "primary_key")
     quoted = [model.engine.quote_identifier(name) for name in columns]
-    is_filled = " and ".join(f"{name} is not null" for name in quoted)
-    nulls = f"where not ({is_filled})"
-    duplicates = f"where {is_filled} group by {', '.join(quoted)} having count(*) > 1"
+    not_null_condition = " and ".join(f"{name} is not null" for name in quoted)
+    nulls = f"where not ({not_null_condition})"
+    duplicates = f"where {not_null_condition} group by {', '.join(quoted)} having count(*) > 1"
     violations = {
         "not_null": [nulls],
         "unique": [duplicates],

@@ -16,7 +16,7 @@ from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.permit_values import PermitValues
 from comity.node.sql_tracing.dbt_manifest import find_dbt_ancestors
-from comity.protocol.bodies.engine_media_types import AS_VIEW
+from comity.protocol.bodies.engine_media_types import VIEW_SUFFIX
 from comity.protocol.decision_inputs.masked_columns import clear_applied_lists
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.exports import describe_model_columns, require_no_pii_in_query
@@ -39,13 +39,13 @@ from comity.steps.engines.exports import build_skipped_scan_warnings
 from comity.steps.engines.postgresql_statistics import clear_statistics
 from comity.steps.engines.restricting import remove_small_groups
 from comity.steps.evidence.dbt_sources import DbtSources
-from comity.steps.evidence.measurement import COARSE_NS, is_changed_since
+from comity.steps.evidence.measurement import FILE_CLOCK_LAG_NS, is_changed_since
 from comity.steps.storage.interfaces import UNBOUND
 from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwritable_error
 
 
 class PermitEnforcer:
-    """The plan of a run, and what was withheld so far. Implements `ModelHolder`; dbt calls it from several threads."""
+    """The plan of a run, and what was withheld so far. Implements `ModelEnforcer`; dbt calls it from several threads."""
 
     def __init__(self, plan: DbtPlan) -> None:
         self.excluded_nodes = frozenset(plan.left_out)
@@ -55,10 +55,10 @@ class PermitEnforcer:
         self._withheld: defaultdict[str, ModelWithholding] = defaultdict(ModelWithholding)
         self._problems: dict[str, CodedReason] = {}
         self._returned: dict[str, ReturnedColumns] = {}
-        self._set_aside: dict[str, str] = {}
-        self._grown: dict[str, bool] = {}
+        self._quarantine_tables: dict[str, str] = {}
+        self._keeps_older_rows: dict[str, bool] = {}
         """By model: whether its table has kept the rows of earlier runs."""
-        self._began_ns = time.time_ns() - COARSE_NS
+        self._started_ns = time.time_ns() - FILE_CLOCK_LAG_NS
         self._unchecked = dict(plan.sources.assets)
         self._seeds: dict[str, str] = {}
         self._graph: Mapping[str, Any] = {}
@@ -74,19 +74,21 @@ class PermitEnforcer:
         try:
             current, files = DbtSources(Path(project)), set[str]()
             for model in models:
-                decided = [self._plan.sources.lists[at] for at in planned[model]]
+                approved_lists = [self._plan.sources.lists[at] for at in planned[model]]
                 if (lists := current.get_node_file_lists(graph, model)) is None:
                     raise ConfigError(
                         f"dbt compiles {model} from different files than those listed in Dagster's manifest"
                     )
-                _require_unchanged_sources(model, lists, decided)
+                _require_unchanged_sources(model, lists, approved_lists)
                 files.update(lists[1], () if files else lists[0])
                 if model.startswith("seed.") and graph["nodes"][model]["package_name"] == current.name:
                     self._seeds[model] = f"{project}/{graph['nodes'][model]['original_file_path']}"
             if added := {path for package, path in macros if package == current.name} - files:
                 raise ConfigError(f"{min(added)} was added")
             for path in {file.rpartition("#")[0] or file for file in files}:
-                if is_changed_since(str(current.places.get(path, current.root / path)), self._began_ns):
+                if is_changed_since(
+                    str(current.file_locations.get(path, current.root / path)), self._started_ns
+                ):
                     raise ConfigError(f"{path} was modified while dbt was reading it")
         except ConfigError as exc:
             cause = _build_code_drift_cause(str(exc))
@@ -112,7 +114,7 @@ class PermitEnforcer:
         # Other adapters have materializations of their own, which may keep rows.
         is_known = model.has_direct_driver or model.materialized in ("table", "view", "seed", "incremental")
         # Later batches of a model add to the first one.
-        self._grown.setdefault(
+        self._keeps_older_rows.setdefault(
             model.id, not is_known or model.will_add_to_existing_table() or model.reads_itself
         )
         try:
@@ -134,20 +136,20 @@ class PermitEnforcer:
             require_no_pii_in_query(model, permitted)
         except UnwritableError as exc:
             raise self._record_refusal(model, exc.cause) from exc
-        if model.will_add_to_existing_table() and (excess := _find_permit_violation(model, permitted)):
+        if model.will_add_to_existing_table() and (violation := _find_permit_violation(model, permitted)):
             if not model.has_direct_driver:
-                why = f"Comity cannot modify existing rows with the dbt {model.dialect} adapter."
+                reason = f"Comity cannot modify existing rows with the dbt {model.dialect} adapter."
                 raise self._record_refusal(
-                    model, excess, why, "Drop the table, or run dbt with --full-refresh."
+                    model, violation, reason, "Drop the table, or run dbt with --full-refresh."
                 )
-            self._set_aside[model.id] = _restrict_existing_table(model, permitted)
-        if model.will_refresh_materialized_view() and (excess := _find_permit_violation(model, permitted)):
-            cure = "dbt would only refresh this materialized view. Run dbt with --full-refresh to rebuild it."
-            raise self._record_refusal(model, excess, cure)
+            self._quarantine_tables[model.id] = _restrict_existing_table(model, permitted)
+        if model.will_refresh_materialized_view() and (violation := _find_permit_violation(model, permitted)):
+            fix = "dbt would only refresh this materialized view. Run dbt with --full-refresh to rebuild it."
+            raise self._record_refusal(model, violation, fix)
         with self._lock:
-            so_far = self._withheld[model.id]
-            so_far.columns |= withheld.columns
-            so_far.rows += withheld.rows
+            totals = self._withheld[model.id]
+            totals.columns |= withheld.columns
+            totals.rows += withheld.rows
 
     def on_after_build(self, model: DbtModel, *, built: bool = True) -> None:
         """Check what was built against its permit, and write down its content.
@@ -163,25 +165,25 @@ class PermitEnforcer:
         if not built:
             return
         # dbt reads a seed only when it loads it.
-        if model.id in self._seeds and is_changed_since(self._seeds[model.id], self._began_ns):
+        if model.id in self._seeds and is_changed_since(self._seeds[model.id], self._started_ns):
             raise self._record_refusal(
                 model,
                 _build_code_drift_cause(f"{self._seeds[model.id]} was modified while dbt was reading it"),
             )
         # The table has all partitions, so its digest would be that of none of them.
-        hashes = not permitted.partition and model.id not in self._plan.without_digest
+        should_hash = not permitted.partition and model.id not in self._plan.without_digest
         with model.read_committed_state():
             relation = BuiltRelation(model)
-            excess = _find_permit_violation(model, replace(permitted, values=self._plan.values))
+            violation = _find_permit_violation(model, replace(permitted, values=self._plan.values))
             content = UNBOUND
-            if not excess:
+            if not violation:
                 content = measure_relation(
-                    model.engine, model.name, hashes=hashes, loads=model.has_direct_driver
+                    model.engine, model.name, should_hash=should_hash, can_load=model.has_direct_driver
                 )
-        if excess:
-            raise self._record_refusal(model, excess, _quarantine_relation(model, permitted))
+        if violation:
+            raise self._record_refusal(model, violation, _quarantine_relation(model, permitted))
         if content.media_type and needs_pii_scan(permitted) and model.materialized.endswith("view"):
-            content = replace(content, media_type=content.media_type + AS_VIEW)
+            content = replace(content, media_type=content.media_type + VIEW_SUFFIX)
         withheld = self._withheld[model.id]
         self._append_result(
             ModelResult(
@@ -194,9 +196,9 @@ class PermitEnforcer:
                 content.bound_by,
                 sorted(withheld.columns),
                 withheld.rows,
-                set_aside=self._set_aside.get(model.id, ""),
+                set_aside=self._quarantine_tables.get(model.id, ""),
                 dataset=model.dataset,
-                keeps_rows=self._grown.get(model.id, False),
+                keeps_rows=self._keeps_older_rows.get(model.id, False),
                 warnings=[
                     *clear_statistics(model.name, relation, permitted),
                     *build_skipped_scan_warnings(model.engine, list(relation.names), permitted),
@@ -214,7 +216,7 @@ class PermitEnforcer:
             withheld = {parent: built[parent].columns_withheld for parent in model.parents if parent in built}
             if model.id in self._withheld:
                 withheld[model.id] = sorted(self._withheld[model.id].columns)
-        lacking = [
+        hints = [
             f"the permit for {self._plan.models[name].asset} withholds column {column!r}"
             for name, columns in withheld.items()
             for column in columns
@@ -222,23 +224,25 @@ class PermitEnforcer:
         ]
         permitted = self._plan.models.get(model.id)
         if permitted is not None and permitted.columns and model.reads_itself and "column" in str(error):
-            lacking.append(
+            hints.append(
                 f"{permitted.asset} reads its own table, which contains only the columns that its permit"
                 " allows"
             )
         is_changed = withheld.get(model.id) or (permitted is not None and needs_python_functions(permitted))
         if is_changed and "constraint" in str(error).lower():
-            lacking.append(
+            hints.append(
                 "a withheld or masked column may violate a constraint. If so, remove that constraint. A"
                 " failed build leaves any existing table in place, including the protected values that it"
                 " contains"
             )
-        return "; ".join(lacking)
+        return "; ".join(hints)
 
     def _get_permit_values(self, model: DbtModel) -> PermitValues | None:
         """The keys and lists for a model. A list does not count as met after a table that has kept older rows."""
         values = self._plan.values
-        if values is None or not any(map(self._grown.get, find_dbt_ancestors(self._graph, model.parents))):
+        if values is None or not any(
+            map(self._keeps_older_rows.get, find_dbt_ancestors(self._graph, model.parents))
+        ):
             return values
         earlier = {
             asset: replace(history, replaced=clear_applied_lists(history.replaced))
@@ -250,12 +254,12 @@ class PermitEnforcer:
         """The columns that this run has withheld from the models that a growing table is made from."""
         with self._lock:
             withheld = {name: set(part.columns) for name, part in self._withheld.items() if part.columns}
-        above = (
+        ancestors = (
             find_dbt_ancestors(self._graph, model.parents)
             if withheld and model.is_incremental_or_snapshot
             else ()
         )
-        return {column for name in above for column in withheld.get(name, ())}
+        return {column for name in ancestors for column in withheld.get(name, ())}
 
     def _record_refusal(self, model: DbtModel, cause: CodedReason, *more: str) -> Exception:
         asset = self._plan.models[model.id].asset
@@ -274,22 +278,24 @@ class PermitEnforcer:
 
 
 def _require_unchanged_sources(
-    model: str, lists: list[dict[str, str]], decided: list[dict[str, str]]
+    model: str, lists: list[dict[str, str]], approved_lists: list[dict[str, str]]
 ) -> None:
     for files in lists:
-        if files not in decided:
-            changed = [path for path in files if all(known.get(path) != files[path] for known in decided)]
+        if files not in approved_lists:
+            changed = [
+                path for path in files if all(known.get(path) != files[path] for known in approved_lists)
+            ]
             raise ConfigError(
                 f"{changed[0]} has changed" if changed else f"a source file of {model} was removed"
             )
 
 
 def _build_code_drift_cause(change: str) -> CodedReason:
-    cure = "Run `dbt parse`, reload the definitions, and start a new run."
+    fix = "Run `dbt parse`, reload the definitions, and start a new run."
     return CodedReason(
         "context_drifted",
         message=(
-            f"The dbt project has changed since Comity hashed it for this step: {as_sentence(change)} {cure}"
+            f"The dbt project has changed since Comity hashed it for this step: {as_sentence(change)} {fix}"
         ),
     )
 
@@ -297,22 +303,26 @@ def _build_code_drift_cause(change: str) -> CodedReason:
 def _quarantine_relation(model: DbtModel, permitted: PermittedOutput) -> str:
     """Set aside a built relation that exceeds its permit. Returns a sentence that says what is left."""
     if not model.has_direct_driver:
-        place, rest = (
+        quarantine_table, outcome = (
             model.back_up_and_restrict_table((), ""),
             "There is no longer a table with the model's name.",
         )
     elif needs_python_functions(permitted):
         # Nobody can tell which rows of a changed table are those of a hook.
-        place, rest = (
+        quarantine_table, outcome = (
             model.back_up_and_restrict_table((), f"delete from {model.name}"),
             "The model's table is now empty.",
         )
     else:
-        place, rest = (
+        quarantine_table, outcome = (
             _restrict_existing_table(model, permitted),
             "The model's table now contains only the permitted data.",
         )
-    return f"The unrestricted data was moved to {place}. {rest}" if place else "The view was dropped."
+    return (
+        f"The unrestricted data was moved to {quarantine_table}. {outcome}"
+        if quarantine_table
+        else "The view was dropped."
+    )
 
 
 def _restrict_existing_table(model: DbtModel, permitted: PermittedOutput) -> str:
@@ -324,20 +334,20 @@ def _restrict_existing_table(model: DbtModel, permitted: PermittedOutput) -> str
     filled, removal = relation.list_non_empty_columns(relation.names), ""
     # Small groups can only be found by columns that have values.
     obligations = [
-        shown
-        for obliged in resolve_count_obligations(relation.names, permitted)
-        if (shown := obliged.project_onto_columns(filled))
+        narrowed
+        for obligation in resolve_count_obligations(relation.names, permitted)
+        if (narrowed := obligation.project_onto_columns(filled))
     ]
     if obligations:
         removal = f"delete from {model.name} as comity_old"
         rows = f"(select {model.row_id} as comity_row, * from {model.name})"
         # If the passes do not end, no row stays.
         with suppress(UnwritableError):
-            kept = remove_small_groups(
-                model.engine, rows, model.engine.get_column_types(rows), obligations, lasts=True
+            kept_rows = remove_small_groups(
+                model.engine, rows, model.engine.get_column_types(rows), obligations, for_view=True
             )
             same = f"comity_kept.comity_row = comity_old.{model.row_id}"
-            removal += f" where not exists (select 1 from {kept} as comity_kept where {same})"
+            removal += f" where not exists (select 1 from {kept_rows} as comity_kept where {same})"
     return model.back_up_and_restrict_table(relation.list_columns_to_clear(permitted), removal)
 
 
@@ -350,7 +360,7 @@ def _has_restrictions(permitted: PermittedOutput) -> bool:
 
 def _find_permit_violation(model: DbtModel, permitted: PermittedOutput) -> CodedReason | None:
     """The excess of a built relation over its permit. An older table may have more, and a hook may add to it."""
-    with model.engine.translate_errors(f"Cannot check {model.name}", hides=bool(permitted.obligations)):
+    with model.engine.translate_errors(f"Cannot check {model.name}", hide_values=bool(permitted.obligations)):
         return (
             find_permit_violation(BuiltRelation(model), permitted) if _has_restrictions(permitted) else None
         )
@@ -361,11 +371,11 @@ class BuiltRelation(EngineRows):
 
     def __init__(self, model: DbtModel) -> None:
         super().__init__(model.engine, model.name, "added_to")
-        self._own = model.snapshot_meta_columns
+        self._dbt_columns = model.snapshot_meta_columns
 
     def get_allowed_columns(self, permitted: PermittedOutput) -> dict[str, str]:
-        own = {name: "" for name in self.names if self.folded(name) in self._own}
-        return own | super().get_allowed_columns(permitted)
+        dbt_columns = {name: "" for name in self.names if self.fold_name(name) in self._dbt_columns}
+        return dbt_columns | super().get_allowed_columns(permitted)
 
     def require_columns_absent(self, names: Sequence[str]) -> None:
         """An empty column passes with any type, because a contract or an older table may have fixed the type."""

@@ -21,14 +21,14 @@ from typing import Any, Final, Protocol
 
 from comity.node.client.step_schemas import DatasetLocation
 from comity.protocol.errors import ConfigError
-from comity.steps.dbt.adapters import WITH_DRIVER, create_dbt_engine
-from comity.steps.engines.engine_base import LOWER, Engine
+from comity.steps.dbt.adapters import DIRECT_DRIVER_ADAPTERS, create_dbt_engine
+from comity.steps.engines.engine_base import ASCII_LOWERCASE_TABLE, Engine
 from comity.steps.storage.dataset_names import build_table_dataset_name
 
-VERSIONS: Final = ("1.9.3", "1.12")
+SUPPORTED_VERSIONS: Final = ("1.9.3", "1.12")
 """The first and the last version of dbt-core that fit."""
 
-NEEDED: Final = {
+REQUIRED_DBT_APIS: Final = {
     "dbt.cli.main": ("cli.commands",),
     "dbt.flags": ("get_flags",),
     "dbt.graph.selector": ("NodeSelector.get_selected(self, ...)",),
@@ -64,20 +64,20 @@ NEEDED: Final = {
 }
 """The names that are used, by module, with their parameters. Three dots stand for parameters that are passed on."""
 
-UNHELD: Final = ("clone", "retry")
+UNSUPPORTED_COMMANDS: Final = ("clone", "retry")
 """Commands that build models in ways of their own, past the selection or the permits."""
 
-_SECOND_NAME: Final = "_latest_version_pointer_identifier"
-_WITHHELD: Final = "__comity_withheld"
+_LATEST_VIEW_METHOD: Final = "_latest_version_pointer_identifier"
+_WITHHELD_SUFFIX: Final = "__comity_withheld"
 _NAME_BYTES_MAX: Final = 63
 """Bytes of a relation's name in PostgreSQL."""
 
-_READERS: Final = """
+_GRANTEES_SQL: Final = """
 select distinct case grantee when 0 then 'public' else grantee::regrole::text end
 from pg_class, aclexplode(relacl) where oid = {relation}::regclass and grantee <> relowner
 """
 """PostgreSQL: those who may use a new table because of default privileges."""
-_NAMES: Final = re.compile(r"""'(?:[^']|'')*'|"((?:[^"]|"")+)"|([^\W\d][\w$]*)""")
+_IDENTIFIERS: Final = re.compile(r"""'(?:[^']|'')*'|"((?:[^"]|"")+)"|([^\W\d][\w$]*)""")
 """The names in a piece of SQL, quoted or not. Texts are skipped."""
 _KEY_SETTINGS: Final = (
     "unique_key",
@@ -90,7 +90,7 @@ _KEY_SETTINGS: Final = (
     "merge_insert_condition",
 )
 """The settings of a model that name the columns by which dbt finds its rows again."""
-_SHAPE_SETTINGS: Final = (
+_COLUMN_SETTINGS: Final = (
     "check_cols",
     "clustered_by",
     "indexes",
@@ -141,7 +141,7 @@ class DbtModel:
 
     @property
     def has_direct_driver(self) -> bool:
-        return self.dialect in WITH_DRIVER
+        return self.dialect in DIRECT_DRIVER_ADAPTERS
 
     @functools.cached_property
     def engine(self) -> Engine:
@@ -239,9 +239,10 @@ class DbtModel:
             return set()
         return {
             self.engine.fold_case(
-                quoted.replace('""', '"') or _add_identifier_suffix(plain.translate(LOWER), "")
+                quoted.replace('""', '"')
+                or _add_identifier_suffix(plain.translate(ASCII_LOWERCASE_TABLE), "")
             )
-            for quoted, plain in _NAMES.findall(value)
+            for quoted, plain in _IDENTIFIERS.findall(value)
             if quoted or plain
         }
 
@@ -278,16 +279,16 @@ class DbtModel:
         if self.kind == "seed":
             names: list[str] = list(self._context["load_agate_table"]().column_names)
             quoted = self._node.config.get("quote_columns") is not False
-            return names if quoted else [name.translate(LOWER) for name in names]
+            return names if quoted else [name.translate(ASCII_LOWERCASE_TABLE) for name in names]
         return list(self._node.columns)
 
     def get_required_columns(self, names: Iterable[str]) -> set[str]:
         """Those of a query's columns that the model needs to keep its shape, as `folded` gives them."""
-        kept = self._get_columns_in_settings(_SHAPE_SETTINGS)
+        required = self._get_columns_in_settings(_COLUMN_SETTINGS)
         if self.will_add_to_existing_table():
-            kept |= set(map(self.engine.fold_case, self.engine.get_column_types(self.name)))
+            required |= set(map(self.engine.fold_case, self.engine.get_column_types(self.name)))
         columns = set(map(self.engine.fold_case, names))
-        return columns if self.has_contract else columns & kept
+        return columns if self.has_contract else columns & required
 
     def find_self_referenced_column(self, withheld: Iterable[str]) -> str:
         """The first of these columns of its own table that the query computes with; an empty text if there is none."""
@@ -349,7 +350,7 @@ class DbtModel:
         """The hidden column that identifies a row."""
         return "ctid" if self.dialect == "postgres" else "rowid"
 
-    def back_up_and_restrict_table(self, emptied: Iterable[str], removal: str) -> str:
+    def back_up_and_restrict_table(self, columns_to_clear: Iterable[str], delete_sql: str) -> str:
         """Copy the table to a new one that only its owner can read. Then take values and rows out of it.
 
         Indexes, grants and views of the table stay. A view has no rows of its own, so it is dropped. dbt also drops a
@@ -369,10 +370,10 @@ class DbtModel:
             self._adapter.drop_relation(relation)
             connections.commit()
             return ""
-        number, copy_name = 1, _add_identifier_suffix(relation.identifier, _WITHHELD)
+        number, copy_name = 1, _add_identifier_suffix(relation.identifier, _WITHHELD_SUFFIX)
         while self._adapter.get_relation(relation.database, relation.schema, copy_name):
             number += 1
-            copy_name = _add_identifier_suffix(relation.identifier, f"{_WITHHELD}{number}")
+            copy_name = _add_identifier_suffix(relation.identifier, f"{_WITHHELD_SUFFIX}{number}")
         copy = relation.incorporate(path={"identifier": copy_name})
         if not self.has_direct_driver:
             self._adapter.rename_relation(relation, copy)
@@ -386,15 +387,15 @@ class DbtModel:
         self._execute_sql(f"create table {copy} as select * from {self.name}")
         if postgres:
             for (reader,) in self._execute_sql(
-                _READERS.format(relation=self.engine.quote_literal(str(copy)))
+                _GRANTEES_SQL.format(relation=self.engine.quote_literal(str(copy)))
             ).fetchall():
                 self._execute_sql(f"revoke all on {copy} from {reader}")
         self.engine.allow_deletes(self.name)
-        if removal:
-            self._execute_sql(removal)
-        if emptied := list(emptied):
-            self._allow_nulls(relation, emptied)
-            nulls = ", ".join(f"{self.engine.quote_identifier(name)} = null" for name in emptied)
+        if delete_sql:
+            self._execute_sql(delete_sql)
+        if columns_to_clear := list(columns_to_clear):
+            self._allow_nulls(relation, columns_to_clear)
+            nulls = ", ".join(f"{self.engine.quote_identifier(name)} = null" for name in columns_to_clear)
             self._execute_sql(f"update {self.name} set {nulls}")
         connections.commit()
         self._adapter.cache_added(copy)
@@ -402,11 +403,13 @@ class DbtModel:
 
     def _allow_nulls(self, relation: Any, names: Iterable[str]) -> None:
         table = self.engine.find_table((relation.database, relation.schema, relation.identifier))
-        strict = self.engine.get_not_null_columns(table).intersection(names) if table else set[str]()
-        if strict and self.dialect == "duckdb":
+        not_null_columns = (
+            self.engine.get_not_null_columns(table).intersection(names) if table else set[str]()
+        )
+        if not_null_columns and self.dialect == "duckdb":
             # DuckDB does not change a table that has indexes.
             self._adapter.execute_macro("drop_indexes_on_relation", kwargs={"relation": relation})
-        for name in strict:
+        for name in not_null_columns:
             self._execute_sql(
                 f"alter table {self.name} alter column {self.engine.quote_identifier(name)} drop not null"
             )
@@ -431,9 +434,9 @@ def _get_dbt_error_class() -> type[Exception]:
     return error
 
 
-def _add_identifier_suffix(name: str, ending: str) -> str:
+def _add_identifier_suffix(name: str, suffix: str) -> str:
     """A name with an ending, cut to the length that PostgreSQL allows."""
-    return name.encode()[: _NAME_BYTES_MAX - len(ending)].decode(errors="ignore") + ending
+    return name.encode()[: _NAME_BYTES_MAX - len(suffix)].decode(errors="ignore") + suffix
 
 
 class ModelEnforcer(Protocol):
@@ -463,22 +466,22 @@ class ModelEnforcer(Protocol):
         ...
 
 
-def run_dbt(arguments: list[str], holder: ModelEnforcer) -> None:
-    """Run dbt's own command line, which ends the process with dbt's exit status. Raises as `check_dbt`."""
+def run_dbt(arguments: list[str], enforcer: ModelEnforcer) -> None:
+    """Run dbt's own command line, which ends the process with dbt's exit status. Raises as `require_supported_dbt`."""
     require_supported_dbt()
-    install_enforcement_hooks(holder)
+    install_enforcement_hooks(enforcer)
     cli = import_module("dbt.cli.main").cli
-    for name in UNHELD:
+    for name in UNSUPPORTED_COMMANDS:
         cli.commands[name].callback = functools.partial(_refuse_command, name)
     cli(arguments, prog_name="dbt")
 
 
-def run_dbt_in_audit_mode(arguments: list[str], after: Callable[[DbtModel], None]) -> None:
+def run_dbt_in_audit_mode(arguments: list[str], on_built: Callable[[DbtModel], None]) -> None:
     """Run dbt's own command line, and call `after` for each built model. A dbt that does not fit only runs."""
 
-    def build_and_report(original: Callable[[], Any], given: Mapping[str, Any]) -> Any:
+    def build_and_report(original: Callable[[], Any], call_arguments: Mapping[str, Any]) -> Any:
         result = original()
-        after(DbtModel(given["self"].adapter, given["model"], given["context"]))
+        on_built(DbtModel(call_arguments["self"].adapter, call_arguments["model"], call_arguments["context"]))
         return result
 
     with suppress(ConfigError):
@@ -489,7 +492,7 @@ def run_dbt_in_audit_mode(arguments: list[str], after: Callable[[DbtModel], None
 
 def require_supported_dbt() -> None:
     """Raise `ConfigError` unless the installed dbt has every name in `NEEDED`, with fitting parameters."""
-    for module, uses in NEEDED.items():
+    for module, uses in REQUIRED_DBT_APIS.items():
         for use in uses:
             name, _, parameters = use.partition("(")
             try:
@@ -499,7 +502,7 @@ def require_supported_dbt() -> None:
             except (ImportError, AttributeError) as exc:
                 problem = str(exc)
             if problem:
-                first, last = VERSIONS
+                first, last = SUPPORTED_VERSIONS
                 raise ConfigError(
                     f"dbt-core {_get_installed_dbt_version()} is not supported. Governed models require"
                     f" {module}.{use}, but it is missing or has changed ({problem}). Install a dbt-core"
@@ -517,8 +520,8 @@ def _find_signature_mismatch(function: Any, used: list[str]) -> str:
         for param in parameters.values()
         if param.default is param.empty and param.kind not in (param.VAR_POSITIONAL, param.VAR_KEYWORD)
     ]
-    more = [] if "..." in used else [name for name in required if name not in used]
-    return f"it requires the additional parameter {more[0]!r}" if more else ""
+    extra_required = [] if "..." in used else [name for name in required if name not in used]
+    return f"it requires the additional parameter {extra_required[0]!r}" if extra_required else ""
 
 
 def _get_installed_dbt_version() -> str:
@@ -534,36 +537,36 @@ def _refuse_command(name: str, *_: object, **__: object) -> None:
     raise ClickException(f"Comity cannot enforce permits with `dbt {name}`. Use `dbt build` or `dbt run`.")
 
 
-def install_enforcement_hooks(holder: ModelEnforcer) -> None:
+def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
     """Let a holder see each selection and each model of this process."""
     run = import_module("dbt.task.run")
 
     def select_without_excluded_nodes(original: Callable[[], Any], arguments: Mapping[str, Any]) -> set[str]:
-        _require_unchanged_project(holder, (selector := arguments["self"]).manifest)
+        _require_unchanged_project(enforcer, (selector := arguments["self"]).manifest)
         selected: set[str] = original()
         for name in selected:
             config: Any = getattr(selector.manifest.nodes.get(name), "config", None)
             if getattr(config, "on_error", None):
                 # From 1.12 on, dbt can go on below a model that failed. It would read the table of an earlier run.
                 config.on_error = None
-        out: set[str] = selector.full_graph.nodes() & holder.excluded_nodes
-        below: set[str] = selector.full_graph.select_children(out)
-        return selected - out - below
+        excluded: set[str] = selector.full_graph.nodes() & enforcer.excluded_nodes
+        descendants: set[str] = selector.full_graph.select_children(excluded)
+        return selected - excluded - descendants
 
     def build_model(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         model = DbtModel(arguments["self"].adapter, arguments["model"], arguments["context"])
         try:
             with model.translate_driver_errors():
-                holder.on_before_build(model)
+                enforcer.on_before_build(model)
             result = original()
         except Exception as exc:
-            if reason := holder.explain_error(model, exc):
+            if reason := enforcer.explain_error(model, exc):
                 raise model.build_dbt_error(f"{exc}\n{reason}") from exc
             raise
         # A microbatch model is checked after its last batch.
         if not isinstance(arguments["self"], run.MicrobatchBatchRunner):
             with model.translate_driver_errors():
-                holder.on_after_build(model)
+                enforcer.on_after_build(model)
         return result
 
     def build_batches(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
@@ -573,7 +576,7 @@ def install_enforcement_hooks(holder: ModelEnforcer) -> None:
         model = DbtModel(adapter, node, {})
         with adapter.connection_named(node.unique_id, node), model.translate_driver_errors():
             # Without a batch, there may be no table.
-            holder.on_after_build(
+            enforcer.on_after_build(
                 model, built=str(result.status) != "error" and model.get_relation() is not None
             )
         return result
@@ -583,7 +586,7 @@ def install_enforcement_hooks(holder: ModelEnforcer) -> None:
         try:
             return original()
         except Exception as exc:
-            reason = holder.explain_error(DbtModel(arguments["self"].adapter, node, {}), exc)
+            reason = enforcer.explain_error(DbtModel(arguments["self"].adapter, node, {}), exc)
             if not reason:
                 raise
             # Nobody can test a column that is withheld. The models are as they should be, so the run goes on.
@@ -606,17 +609,17 @@ def install_enforcement_hooks(holder: ModelEnforcer) -> None:
     _patch_method(run.ModelRunner, "_execute_model", build_model)
     _patch_method(run.MicrobatchBatchRunner, "_execute_model", build_model)
     _patch_method(run.MicrobatchModelRunner, "execute", build_batches)
-    if hasattr(run.ModelRunner, _SECOND_NAME):
-        _patch_method(run.ModelRunner, _SECOND_NAME, _check_latest_view_name)
+    if hasattr(run.ModelRunner, _LATEST_VIEW_METHOD):
+        _patch_method(run.ModelRunner, _LATEST_VIEW_METHOD, _check_latest_view_name)
 
 
-def _require_unchanged_project(holder: ModelEnforcer, manifest: Any) -> None:
+def _require_unchanged_project(enforcer: ModelEnforcer, manifest: Any) -> None:
     """Raises: DbtRuntimeError: dbt has parsed other files than those that the members have decided on."""
     # Generic tests are macros, too.
     macros = (macro for macro in manifest.macros.values() if not macro.name.startswith("test_"))
     files = {(macro.package_name, macro.original_file_path) for macro in macros}
     project = import_module("dbt.flags").get_flags().PROJECT_DIR
-    if problem := holder.check_parsed_project(project, manifest.flat_graph, files):
+    if problem := enforcer.check_parsed_project(project, manifest.flat_graph, files):
         raise _get_dbt_error_class()(problem)
 
 

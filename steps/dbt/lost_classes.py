@@ -30,7 +30,7 @@ def withhold_derived_columns(model: DbtModel, permitted: PermittedOutput) -> Per
     Raises:
         UnwritableError: a column is made from a class that is not withheld, and its record would not say so.
     """
-    if not any(classed.read for classed in permitted.classed) or model.kind in ("seed", "python"):
+    if not any(class_keys.read for class_keys in permitted.classed) or model.kind in ("seed", "python"):
         return permitted
     # This refusal comes before the hooks of the model.
     require_full_rebuild(model, permitted)
@@ -59,21 +59,21 @@ def _format_class_remedy(data_class: str) -> str:
 
 
 def require_classified_older_rows(
-    model: DbtModel, permitted: PermittedOutput, lacking: Collection[str]
+    model: DbtModel, permitted: PermittedOutput, withheld_upstream: Collection[str]
 ) -> None:
     """Raise `UnwritableError` if only older rows fill a column that is withheld upstream and has no class here.
 
     `lacking` has the columns that this run has withheld from the model's ancestors. A permit that lists columns passes.
     A column keeps the classes of the version before, but the table may be older than its records.
     """
-    if not lacking or permitted.columns or not model.will_add_to_existing_table():
+    if not withheld_upstream or permitted.columns or not model.will_add_to_existing_table():
         return
-    unclassed = set(map(compute_column_key_hex, lacking)).difference(
+    unclassified = set(map(compute_column_key_hex, withheld_upstream)).difference(
         *(split_column_keys(entry.made) for entry in permitted.classed)
     )
     older = EngineRows(model.engine, model.name, "older")
     for name in older.list_non_empty_columns(
-        [name for name in older.names if compute_column_key_hex(name) in unclassed]
+        [name for name in older.names if compute_column_key_hex(name) in unclassified]
     ):
         if not _does_query_fill_column(model, name):
             raise build_unwritable_error(

@@ -101,7 +101,7 @@ class ModelResultsFile:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._read = 0
+        self._offset = 0
         self._built: dict[str, ModelResult] = {}
 
     def append(self, built: ModelResult) -> None:
@@ -113,13 +113,13 @@ class ModelResultsFile:
         """The results by dbt's unique ids. A model's last line counts. An unreadable file raises `ConfigError`."""
         try:
             with self.path.open("rb") as file:
-                file.seek(self._read)
+                file.seek(self._offset)
                 for line in file:
                     if not line.endswith(b"\n"):
                         break
                     built = msgspec.json.decode(line, type=ModelResult)
                     self._built[built.model] = built
-                    self._read += len(line)
+                    self._offset += len(line)
         except FileNotFoundError:
             pass
         except (OSError, msgspec.DecodeError) as exc:

@@ -17,14 +17,16 @@ CELL_BYTES: Final = 8
 """The size of a fraction or a time. Other cells count by the length of their text."""
 
 
-def measure_relation(engine: Engine, name: str, *, hashes: bool, loads: bool = True) -> MeasuredVersion:
+def measure_relation(
+    engine: Engine, name: str, *, should_hash: bool, can_load: bool = True
+) -> MeasuredVersion:
     """The digest, the number of rows and the columns of a relation. Call it in a transaction."""
-    if hashes and loads and _is_small_enough_to_load(engine, name):
+    if should_hash and can_load and _is_small_enough_to_load(engine, name):
         from comity.steps.storage.content_digest import compute_content_digest
 
         with suppress(UnhashableError):
             return compute_content_digest(engine.load_rows(name))
-    return measure_rows(engine, name, is_applied=True, hashes=hashes)
+    return measure_rows(engine, name, is_applied=True, should_hash=should_hash)
 
 
 def _is_small_enough_to_load(engine: Engine, name: str) -> bool:
@@ -32,8 +34,8 @@ def _is_small_enough_to_load(engine: Engine, name: str) -> bool:
         return False
     sizes = [
         f"count(*) * {CELL_BYTES}"
-        if engine.get_type_family(kind) in ("fraction", "time", "zoned")
+        if engine.get_type_family(type_name) in ("fraction", "time", "zoned")
         else f"sum(length(cast({engine.quote_identifier(column)} as text)))"
-        for column, kind in engine.get_column_types(name).items()
+        for column, type_name in engine.get_column_types(name).items()
     ]
     return sum(engine.compute_aggregates(name, sizes)) <= BYTES_MAX

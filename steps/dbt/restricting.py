@@ -71,14 +71,14 @@ def restrict_model_query(model: DbtModel, permitted: PermittedOutput) -> ModelWi
             NOT_ENFORCEABLE,
             f"The permit withholds column {needed!r}, which the model's query reads from its own table.",
         )
-    kept = model.get_required_columns(types)
-    shape = [name for name in withheld if engine.fold_case(name) in kept]
+    required = model.get_required_columns(types)
+    placeholders = [name for name in withheld if engine.fold_case(name) in required]
     try:
-        with engine.translate_errors("The model's query failed", hides=bool(permitted.obligations)):
-            permitted_query = (
+        with engine.translate_errors("The model's query failed", hide_values=bool(permitted.obligations)):
+            build_query = (
                 _build_temp_table_query if needs_python_functions(permitted) else _build_view_safe_query
             )
-            model.sql, removed = permitted_query(model, permitted, shape)
+            model.sql, removed = build_query(model, permitted, placeholders)
             require_constraints_met(model, list(types), withheld, find_replaced_columns(types, permitted))
     except EngineUnavailableError:
         raise
@@ -93,25 +93,29 @@ def needs_python_functions(permitted: PermittedOutput) -> bool:
 
 
 def _build_view_safe_query(
-    model: DbtModel, permitted: PermittedOutput, shape: Collection[str]
+    model: DbtModel, permitted: PermittedOutput, placeholders: Collection[str]
 ) -> tuple[str, int]:
     """A permitted query that a view can keep, and the number of rows that it leaves out."""
-    part = restrict_query(model.engine, model.subquery, permitted, lasts=True)
+    restricted_query = restrict_query(model.engine, model.subquery, permitted, for_view=True)
     if model.has_contract or model.dialect != "duckdb":
         # A contract keeps its own types. In PostgreSQL an enum is no part of a table, and takes no text.
-        part = replace(part, casts={})
+        restricted_query = replace(restricted_query, casts={})
     # A query that depends on its own table gives other rows once the model is built. So the rows are counted now.
-    return part.build_select(shape), part.count_removed_rows(part.rows)
+    return restricted_query.build_select(placeholders), restricted_query.count_removed_rows(
+        restricted_query.rows
+    )
 
 
 def _build_temp_table_query(
-    model: DbtModel, permitted: PermittedOutput, shape: Collection[str]
+    model: DbtModel, permitted: PermittedOutput, placeholders: Collection[str]
 ) -> tuple[str, int]:
-    """As `_query_for_view`, from a temporary table. So dbt's statements and hooks meet no key and no original value."""
+    """As `_build_view_safe_query`, from a temporary table. So dbt's statements and hooks meet no key and no original value."""
     engine, exists = model.engine, getattr(model.get_relation(), "type", "") == "table"
     try:
-        part = restrict_query(engine, model.subquery, permitted, replaces=model.name if exists else "")
-        table = engine.create_temp_table(part.build_select(shape))
+        restricted_query = restrict_query(
+            engine, model.subquery, permitted, replaces=model.name if exists else ""
+        )
+        table = engine.create_temp_table(restricted_query.build_select(placeholders))
         engine.temporaries.remove(table)
     finally:
         # After an error, the engine may take no statement. The rollback then drops the tables.
@@ -120,7 +124,7 @@ def _build_temp_table_query(
         if isinstance(engine, DuckDBEngine):
             engine.unregister_udfs()
     engine.temporaries.append(table)
-    return f"select * from {table}", part.count_removed_rows(table)
+    return f"select * from {table}", restricted_query.count_removed_rows(table)
 
 
 def require_adapter_support(model: DbtModel, permitted: PermittedOutput) -> None:
@@ -134,16 +138,16 @@ def require_adapter_support(model: DbtModel, permitted: PermittedOutput) -> None
 
 
 def _build_unsupported_adapter_error(model: DbtModel, what: str) -> UnwritableError:
-    cure = (
+    fix = (
         "Use dbt-duckdb or dbt-postgres. For Spark and Snowflake, use a Python asset that returns a"
         " comity.Query."
     )
     text = f"The permit {what}, but Comity cannot enforce that with the dbt {model.dialect} adapter"
-    return build_unwritable_error(NOT_ENFORCEABLE, f"{text}. {cure}")
+    return build_unwritable_error(NOT_ENFORCEABLE, f"{text}. {fix}")
 
 
 def _format_value_obligation_codes(permitted: PermittedOutput) -> str:
-    codes = sorted({term.code for term in permitted.obligations}.intersection(VALUE_OBLIGATIONS))
+    codes = sorted({obligation.code for obligation in permitted.obligations}.intersection(VALUE_OBLIGATIONS))
     if has_person_count_obligation(permitted):
         codes.append("min_group_rows with `distinct`")
     return ", ".join(codes)
@@ -157,26 +161,26 @@ def require_full_rebuild(model: DbtModel, permitted: PermittedOutput) -> None:
     if not needs_python_functions(permitted):
         return
     if model.materialized not in ("table", "incremental"):
-        cure = f"This model is materialized as {model.materialized}. Set materialized='table'."
+        fix = f"This model is materialized as {model.materialized}. Set materialized='table'."
     elif model.will_add_to_existing_table():
-        cure = (
+        fix = (
             "dbt would add to the existing rows instead. Run dbt with --full-refresh, or set"
             " materialized='table'."
         )
     elif model.reads_itself:
-        cure = "The model's query reads existing rows from its own table. Remove {{ this }} from the query."
+        fix = "The model's query reads existing rows from its own table. Remove {{ this }} from the query."
     elif model.has_header:
-        cure = "The model's query would run before its sql_header. Move the header into a pre_hook."
+        fix = "The model's query would run before its sql_header. Move the header into a pre_hook."
     else:
         return
-    older = (
+    existing_table_note = (
         " Until then, the existing table or view remains unchanged."
         if model.get_relation() is not None
         else ""
     )
     text = (
         f"The permit requires {_format_value_obligation_codes(permitted)},"
-        f" so the table must be fully rebuilt. {cure}{older}"
+        f" so the table must be fully rebuilt. {fix}{existing_table_note}"
     )
     raise build_unwritable_error(NOT_ENFORCEABLE, text)
 
@@ -185,8 +189,10 @@ def _require_unrestricted_model(model: DbtModel, permitted: PermittedOutput) -> 
     """Refuse a seed or Python model, unless its columns are known and all allowed, and the permit has no obligation."""
     names = model.list_static_columns()
     validate_export_columns(names, permitted)
-    may_be_whole = names and not permitted.obligations
-    if may_be_whole and len(find_allowed_columns(names, permitted, model.engine.fold_case)) == len(names):
+    may_be_unrestricted = names and not permitted.obligations
+    if may_be_unrestricted and len(find_allowed_columns(names, permitted, model.engine.fold_case)) == len(
+        names
+    ):
         return
     what = "a seed" if model.kind == "seed" else "a Python model"
     hint = "" if names else " Declare its columns in the dbt project."

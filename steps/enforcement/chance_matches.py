@@ -1,6 +1,6 @@
 """Whether chance explains that two columns share values. Counts, years, flags and common words overlap all the time.
 
-All values have the spelling of `column_values.spelled`. Spec: docs/spec/lineage.md section 6.1.
+All values have the spelling of `column_values.normalize_to_strings`. Spec: docs/spec/lineage.md section 6.1.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from decimal import Decimal
 from itertools import pairwise
 from typing import Final
 
-MANY: Final = 32
+MANY_VALUES: Final = 32
 """Shared numbers, dates or short codes that count as many. The largest value in each of some groups gives fewer."""
-SEVERAL: Final = 10
+SEVERAL_VALUES: Final = 10
 """The same, if they are at least a tenth of the input's values."""
 CHANCE_MAX: Final = 1e-6
 """The likelihood of an overlap below which it counts as evidence."""
 DENSITY_MAX: Final = 0.5
 """Values lie sparsely if the input has at most this share of their neighbours."""
-WORDS_CHARS: Final = 20
+WORD_CHARS_MIN: Final = 20
 """Characters of shared words that count as evidence, however many rows have each."""
 IDENTIFIER_CHARS: Final = 8
 """Characters from which on one rare text is evidence. A whole number needs more digits, because counts get so large."""
@@ -32,12 +32,12 @@ GAP_MAX: Final = 0.25
 
 _NUMBER: Final = re.compile(r"-?[0-9]{1,24}(\.[0-9]{1,24})?")
 _DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}([ t][0-9]{2}:[0-9]{2}.*)?")
-_FIGURE: Final = re.compile(
+_NUMBER_LIKE: Final = re.compile(
     r"-?[0-9.]+e[+-]?[0-9]{1,3}|[0-9]{4}-?[hqw][0-9]{1,2}|[0-9]{1,4}([./-])[0-9]{1,2}\1[0-9]{2}( .*)?"
     r"|[0-9]{1,2}([./-])[0-9]{1,2}\3[0-9]{4}( .*)?|[(\[].*, .*[)\]]|([\W_]*[0-9]){0,6}[\W_]*|[0-9]{4}-[0-9]{4}"
 )
 """Other spellings of numbers, dates, periods and ranges."""
-_COMMON: Final = re.compile(
+_COMMON_WORD: Final = re.compile(
     r".{0,3}|\W*(none|null|na|unknown|missing|other|undefined|unspecified|not \w+|no \w+|true|false|male|female|high"
     r"|medium|total|hidden|redacted|anonymous|deleted|active|inactive|pending"
     r"|january|february|march|april|june|july|august|september|october|november|december|(mon|tues|wednes|thurs|fri|satur|sun)day"
@@ -47,7 +47,7 @@ _COMMON: Final = re.compile(
     r"|child|young|adult|junior|middle|senior|minor|major)\W*"
 )
 """Short codes, and words that code writes by itself. Many are also the names of people."""
-_ROUND: Final = 27 * 10**18
+_ROUND_STEP_MULTIPLE: Final = 27 * 10**18
 """Its divisors are the steps of round numbers, and of days in seconds."""
 _WEEK_S: Final = 604_800
 _YEARS: Final = range(1800, 2200)
@@ -65,7 +65,7 @@ def is_identifier(value: str, *, is_rare: bool) -> bool:
 
 
 def _is_distinctive_word(value: str) -> bool:
-    return not any(form.fullmatch(value) for form in (_NUMBER, _DATE, _FIGURE, _COMMON))
+    return not any(pattern.fullmatch(value) for pattern in (_NUMBER, _DATE, _NUMBER_LIKE, _COMMON_WORD))
 
 
 def are_distinctive_strings(shared: Mapping[str, bool]) -> bool:
@@ -81,23 +81,23 @@ def are_distinctive_strings(shared: Mapping[str, bool]) -> bool:
     words = list(filter(_is_distinctive_word, shared))
     if sum(len(word) for word in words if shared[word]) >= IDENTIFIER_CHARS:
         return True
-    if sum(map(len, words)) >= WORDS_CHARS:
+    if sum(map(len, words)) >= WORD_CHARS_MIN:
         return True
-    return sum(value[0].isalpha() for value in shared) >= MANY
+    return sum(value[0].isalpha() for value in shared) >= MANY_VALUES
 
 
 def may_be_labels(shared: Sequence[str], share_of_rows: float) -> bool:
     """Whether shared values are a few single words that only a small share of the input's rows has."""
-    if len(shared) >= SEVERAL:
+    if len(shared) >= SEVERAL_VALUES:
         return False
-    if share_of_rows > 1 / SEVERAL:
+    if share_of_rows > 1 / SEVERAL_VALUES:
         return False
     return all(map(str.isalpha, shared))
 
 
 def has_irregular_order(values: Sequence[str]) -> bool:
     """Whether many distinct values go up and down, so that neither sorting nor counting gives their order."""
-    if len(values) < MANY:
+    if len(values) < MANY_VALUES:
         return False
     keys = [(float(value), "") if _NUMBER.fullmatch(value) else (0.0, value) for value in values]
     rises = sum(before < after for before, after in pairwise(keys))
@@ -105,22 +105,22 @@ def has_irregular_order(values: Sequence[str]) -> bool:
 
 
 def are_sparse_in_input(
-    shared: Sequence[str], distinct: int, share_in_input: Callable[[list[str]], float]
+    shared: Sequence[str], distinct_count: int, share_in_input: Callable[[list[str]], float]
 ) -> bool:
     """Whether many shared numbers or dates lie sparsely among the `distinct` values of the input.
 
     An input that also has most of their neighbours would share any such value by chance. `share_in_input` gives the
     share of a list of values that the input has.
     """
-    needed = min(MANY, max(SEVERAL, distinct // SEVERAL))
-    for form, neighbours_of in ((_NUMBER, _list_neighboring_numbers), (_DATE, _list_neighboring_dates)):
-        values = list(filter(form.fullmatch, shared))
+    needed = min(MANY_VALUES, max(SEVERAL_VALUES, distinct_count // SEVERAL_VALUES))
+    for pattern, list_neighbors in ((_NUMBER, _list_neighboring_numbers), (_DATE, _list_neighboring_dates)):
+        values = list(filter(pattern.fullmatch, shared))
         if len(values) < needed:
             continue
-        neighbours = neighbours_of(values)
-        if not neighbours:
+        neighbors = list_neighbors(values)
+        if not neighbors:
             continue
-        density = max(share_in_input(neighbours), 1 / len(neighbours))
+        density = max(share_in_input(neighbors), 1 / len(neighbors))
         if density > DENSITY_MAX:
             continue
         if density ** len(values) <= CHANCE_MAX:
@@ -130,10 +130,10 @@ def are_sparse_in_input(
 
 def _list_neighboring_numbers(values: Sequence[str]) -> list[str]:
     """The numbers one step above and below each value. Salaries in whole thousands have a step of 1,000."""
-    places = max(len(value.partition(".")[2]) for value in values)
-    integers = (int(Decimal(value).scaleb(places)) for value in values)
-    step = Decimal(math.gcd(_ROUND, *integers)).scaleb(-places)
-    return [f"{(Decimal(value) + move).normalize():f}" for value in values for move in (step, -step)]
+    decimal_places = max(len(value.partition(".")[2]) for value in values)
+    integers = (int(Decimal(value).scaleb(decimal_places)) for value in values)
+    step = Decimal(math.gcd(_ROUND_STEP_MULTIPLE, *integers)).scaleb(-decimal_places)
+    return [f"{(Decimal(value) + offset).normalize():f}" for value in values for offset in (step, -step)]
 
 
 def _list_neighboring_dates(values: Sequence[str]) -> list[str]:
@@ -146,24 +146,24 @@ def _list_neighboring_dates(values: Sequence[str]) -> list[str]:
             seconds=math.gcd(_WEEK_S, *(int((moment - moments[0]).total_seconds()) for moment in moments))
         )
         return [
-            (moment + move).isoformat(value[10:11] or " ")[: len(value)] + value[19:]
+            (moment + offset).isoformat(value[10:11] or " ")[: len(value)] + value[19:]
             for moment, value in zip(moments, values, strict=True)
-            for move in (step, -step)
+            for offset in (step, -step)
         ]
     except (ValueError, OverflowError):
         return []
 
 
-def is_distinctive_order(first: Sequence[str], changes: int, distinct: int) -> bool:
+def is_distinctive_order(first_values: Sequence[str], changes: int, distinct_count: int) -> bool:
     """Whether no code would put these values into the same order as the input, unless it took them from there.
 
     Args:
         first: the first of the `distinct` values, in the order of the rows.
         changes: the number of rows with another value than the row before.
     """
-    if changes < distinct and _are_consecutive(first):
+    if changes < distinct_count and _are_consecutive(first_values):
         return False
-    return changes + sum(3 * min(len(value), 2) for value in first) >= ORDER_BITS
+    return changes + sum(3 * min(len(value), 2) for value in first_values) >= ORDER_BITS
 
 
 def _are_consecutive(values: Sequence[str]) -> bool:
@@ -172,7 +172,7 @@ def _are_consecutive(values: Sequence[str]) -> bool:
         following = _list_neighboring_dates(values)[:-2:2]
         return following in ([], list(values[1:]))
     if not all(map(_NUMBER.fullmatch, values)):
-        return all(map(_FIGURE.fullmatch, values)) and list(values) == sorted(values)
+        return all(map(_NUMBER_LIKE.fullmatch, values)) and list(values) == sorted(values)
     if any(Decimal(after) - Decimal(before) != 1 for before, after in pairwise(values)):
         return False
     return Decimal(values[0]) <= 1 or int(Decimal(values[0])) in _YEARS

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import PermitValues
-from comity.protocol.decision_inputs.value_obligations import CONDITIONS, ColumnObligation
+from comity.protocol.decision_inputs.value_obligations import ROW_FILTERS, ColumnObligation
 from comity.steps.enforcement.column_names import (
     FoldName,
-    any_case,
-    exact,
     find_allowed_columns,
     find_matching_columns,
     find_replaced_columns,
+    fold_case,
+    preserve_case,
     require_class_filter_columns,
     require_count_columns,
     resolve_column_obligations,
@@ -34,7 +34,7 @@ from comity.steps.enforcement.export_checks import (
 )
 from comity.steps.enforcement.nested_fields import require_no_unrestrictable_columns
 from comity.steps.enforcement.obligations import (
-    NAMED_MAX,
+    ERROR_COLUMNS_MAX,
     NOT_ENFORCEABLE,
     CountObligation,
     is_column_allowed,
@@ -62,20 +62,20 @@ class TableToCheck:
 
     Attributes:
         parts: gives all rows of some columns, in one or more tables. Without it, nobody has seen the rows.
-        withheld: as in `allowed_names`.
+        withheld: as in `find_allowed_columns`.
         what: the result in a sentence.
     """
 
     names: Sequence[str]
-    parts: Callable[[Sequence[str]], Iterable[Table]] | None = None
+    read_batches: Callable[[Sequence[str]], Iterable[Table]] | None = None
     rows: RowOrigin = "restricted"
-    folded: FoldName = exact
+    fold_name: FoldName = preserve_case
     withheld: Sequence[str] = ()
     what: str = "The written data"
 
     def get_allowed_columns(self, permitted: PermittedOutput) -> dict[str, str]:
         """The columns that a permit allows by their names, each with its name in the record."""
-        return find_allowed_columns(self.names, permitted, self.folded, self.withheld)
+        return find_allowed_columns(self.names, permitted, self.fold_name, self.withheld)
 
     def find_nested_columns(self, names: Iterable[str]) -> Iterable[str]:
         """The columns among `names` that have named fields. Empty if the store does not report its types."""
@@ -84,30 +84,31 @@ class TableToCheck:
 
     def require_columns_absent(self, names: Sequence[str]) -> None:
         """Check that the result has no data in these of its columns. A version may not even have their names."""
-        if shown := ", ".join(map(repr, sorted(names)[:NAMED_MAX])):
+        if quoted_names := ", ".join(map(repr, sorted(names)[:ERROR_COLUMNS_MAX])):
             raise build_unwritable_error(
                 "staged_column_not_permitted",
-                f"{self.what} contains columns that the permit does not allow: {shown}.",
+                f"{self.what} contains columns that the permit does not allow: {quoted_names}.",
             )
 
-    def satisfies_obligation(self, change: ColumnObligation, values: PermitValues) -> bool:
+    def satisfies_obligation(self, column_obligation: ColumnObligation, values: PermitValues) -> bool:
         """Whether all rows meet a condition, or have the form of a replacement."""
         from comity.steps.enforcement.masking import satisfies_obligation
 
         return all(
-            satisfies_obligation(part.column(change.column), change, values)
-            for part in self.iter_batches([change.column])
+            satisfies_obligation(part.column(column_obligation.column), column_obligation, values)
+            for part in self.iter_batches([column_obligation.column])
         )
 
-    def count_rows_below_minimum(self, obliged: CountObligation) -> int:
+    def count_rows_below_minimum(self, obligation: CountObligation) -> int:
         """The number of rows in small groups, or with low counts."""
         from comity.steps.enforcement.masking import add_person_id_columns
         from comity.steps.enforcement.restriction import count_groups
 
         parts = (
-            add_person_id_columns(part, [obliged]) for part in self.iter_batches(sorted(set(obliged.columns)))
+            add_person_id_columns(part, [obligation])
+            for part in self.iter_batches(sorted(set(obligation.columns)))
         )
-        return sum(report.rows for report in count_groups(parts, [obliged]).withheld)
+        return sum(report.rows for report in count_groups(parts, [obligation]).withheld)
 
     def scan_for_pii(self, permitted: PermittedOutput) -> ContactFindings:
         """The addresses and numbers in an export's kept text. Nothing is found in rows that nobody has seen."""
@@ -119,7 +120,7 @@ class TableToCheck:
         return search.get_findings()
 
     def iter_batches(self, names: Sequence[str]) -> Iterable[Table]:
-        return self.parts(names) if self.parts is not None else ()
+        return self.read_batches(names) if self.read_batches is not None else ()
 
 
 def wrap_arrow_table(table: Table, rows: RowOrigin = "restricted") -> TableToCheck:
@@ -137,16 +138,16 @@ def require_within_permit(result: TableToCheck, permitted: PermittedOutput) -> l
             An export also needs its list, and kept text without addresses and numbers.
     """
     allowed = result.get_allowed_columns(permitted)
-    beyond = [name for name in result.names if name not in allowed]
+    disallowed = [name for name in result.names if name not in allowed]
     require_allowlist(permitted, result.names)
     try:
-        result.require_columns_absent(beyond)
+        result.require_columns_absent(disallowed)
     except UnwritableError:
         if result.rows == "written":
-            validate_export_columns(beyond, permitted)
+            validate_export_columns(disallowed, permitted)
         raise
     require_no_unrestrictable_columns(result.find_nested_columns(allowed), permitted)
-    if result.parts is None:
+    if result.read_batches is None:
         _require_checkable_without_rows(result, permitted)
     if result.rows == "written":
         require_direct_write_verifiable(permitted)
@@ -158,7 +159,7 @@ def require_within_permit(result: TableToCheck, permitted: PermittedOutput) -> l
 
 
 def find_permit_violation(result: TableToCheck, permitted: PermittedOutput) -> CodedReason | None:
-    """The cause for which `require_within` refuses a result; None if it passes."""
+    """The cause for which `require_within_permit` refuses a result; None if it passes."""
     try:
         require_within_permit(result, permitted)
     except UnwritableError as exc:
@@ -169,20 +170,20 @@ def find_permit_violation(result: TableToCheck, permitted: PermittedOutput) -> C
 def _require_checkable_without_rows(result: TableToCheck, permitted: PermittedOutput) -> None:
     """Refuse unseen rows if the permit has obligations, or if it restricts and the columns are unknown, too."""
     if permitted.obligations:
-        asked = "; ".join(term.describe() for term in permitted.obligations)
+        obligations_text = "; ".join(obligation.describe() for obligation in permitted.obligations)
         raise build_unwritable_error(
             NOT_ENFORCEABLE,
-            f"Comity cannot inspect the rows, so it cannot verify the permit's obligations: {asked}.",
+            f"Comity cannot inspect the rows, so it cannot verify the permit's obligations: {obligations_text}.",
         )
     if permitted.mode == "restrict" and not result.names:
-        part = (
+        allowed_text = (
             "some of the data"
             if permitted.all_columns
             else f"the columns {', '.join(permitted.columns) or '(none)'}"
         )
         raise build_unwritable_error(
             NOT_ENFORCEABLE,
-            f"The permit allows only {part}, but Comity cannot determine which columns the data contains.",
+            f"The permit allows only {allowed_text}, but Comity cannot determine which columns the data contains.",
         )
 
 
@@ -196,23 +197,23 @@ def _require_changes_applied(
     """
     values = (permitted.values or PermitValues()).for_output(permitted.asset)
     replaced = find_replaced_columns(allowed, permitted)
-    changes = resolve_column_obligations(allowed, permitted)
-    for change in changes:
-        is_replacement = change.code not in CONDITIONS
-        if is_replacement and not result.satisfies_obligation(change, values):
+    column_obligations = resolve_column_obligations(allowed, permitted)
+    for column_obligation in column_obligations:
+        is_replacement = column_obligation.code not in ROW_FILTERS
+        if is_replacement and not result.satisfies_obligation(column_obligation, values):
             problem = (
-                f"contains values in column {change.column!r} that have not been replaced as the permit's"
-                f" {change.code} obligation requires."
+                f"contains values in column {column_obligation.column!r} that have not been replaced as the permit's"
+                f" {column_obligation.code} obligation requires."
             )
             raise build_unwritable_error(
-                "staged_values_not_permitted", f"{result.what} {problem}", column=change.column
+                "staged_values_not_permitted", f"{result.what} {problem}", column=column_obligation.column
             )
     if result.rows == "restricted":
         return
     if result.rows == "older":
         # The records of the inputs say which list their replaced values have met. That holds only for the new rows.
         ever_replaced = {
-            *map(any_case, replaced),
+            *map(fold_case, replaced),
             *(earlier.column for earlier in values.list_replaced_columns()),
         }
         values = replace(values, earlier={})
@@ -220,20 +221,24 @@ def _require_changes_applied(
         require_class_filter_columns(
             names, permitted, "the stored table", "Let the IO manager replace the table, or use partitions."
         )
-        for change in parse_column_obligations(permitted.obligations, names):
-            if change.code in CONDITIONS:
-                is_stored = bool(find_matching_columns(allowed, change.column))
+        for column_obligation in parse_column_obligations(permitted.obligations, names):
+            if column_obligation.code in ROW_FILTERS:
+                is_stored = bool(find_matching_columns(allowed, column_obligation.column))
                 _require_verifiable(
-                    change, is_shown=is_stored and any_case(change.column) not in ever_replaced
+                    column_obligation,
+                    is_verifiable=is_stored and fold_case(column_obligation.column) not in ever_replaced,
                 )
-    for change in changes:
-        is_testable_condition = change.code in CONDITIONS and change.column not in replaced
-        if is_testable_condition and not result.satisfies_obligation(change, values):
+    for column_obligation in column_obligations:
+        is_testable_condition = (
+            column_obligation.code in ROW_FILTERS and column_obligation.column not in replaced
+        )
+        if is_testable_condition and not result.satisfies_obligation(column_obligation, values):
             problem = (
-                f"contains rows that the permit filters out with {change.code} on column {change.column!r}."
+                f"contains rows that the permit filters out with {column_obligation.code} on column"
+                f" {column_obligation.column!r}."
             )
             raise build_unwritable_error(
-                "staged_values_not_permitted", f"{result.what} {problem}", column=change.column
+                "staged_values_not_permitted", f"{result.what} {problem}", column=column_obligation.column
             )
 
 
@@ -247,19 +252,23 @@ def _require_minimum_group_sizes(
     counted, so a result with `older` rows needs all columns of the groups, and the real ids.
     """
     unchanged = allowed.keys() - find_replaced_columns(allowed, permitted)
-    for obliged in resolve_count_obligations(result.names, permitted):
-        countable = obliged if obliged.distinct in unchanged else replace(obliged, distinct="")
+    for obligation in resolve_count_obligations(result.names, permitted):
+        countable = (
+            obligation if obligation.person_column in unchanged else replace(obligation, person_column="")
+        )
         if result.rows == "older":
-            for name in obliged.group_columns:
-                _require_verifiable(obliged.with_group_columns([name]), is_shown=name in allowed)
-            _require_verifiable(replace(obliged, column=obliged.distinct), is_shown=countable == obliged)
+            for name in obligation.group_columns:
+                _require_verifiable(obligation.with_group_columns([name]), is_verifiable=name in allowed)
+            _require_verifiable(
+                replace(obligation, column=obligation.person_column), is_verifiable=countable == obligation
+            )
         elif result.rows != "added_to":
             by_kept_columns = countable.project_onto_columns(
                 [name for name in countable.group_columns if is_column_allowed(permitted, name)]
             )
             if by_kept_columns:
                 require_count_columns(
-                    result.names, [obliged if result.rows == "written" else by_kept_columns]
+                    result.names, [obligation if result.rows == "written" else by_kept_columns]
                 )
         testable = countable.project_onto_columns(allowed)
         if testable is None:
@@ -267,14 +276,14 @@ def _require_minimum_group_sizes(
         if rows := result.count_rows_below_minimum(testable):
             columns = ", ".join(map(repr, testable.group_columns))
             problem = (
-                f"{result.what} contains {pluralize(rows, 'row')} that the permit filters out with {obliged.code} on"
+                f"{result.what} contains {pluralize(rows, 'row')} that the permit filters out with {obligation.code} on"
                 f" {columns}."
             )
             raise build_unwritable_error("staged_rows_not_permitted", problem, column=testable.column)
 
 
-def _require_verifiable(obligation: ColumnObligation | CountObligation, *, is_shown: bool) -> None:
-    if not is_shown:
+def _require_verifiable(obligation: ColumnObligation | CountObligation, *, is_verifiable: bool) -> None:
+    if not is_verifiable:
         raise build_unwritable_error(
             NOT_ENFORCEABLE,
             f"Comity cannot check whether the existing rows satisfy {obligation.code}, because column"

@@ -21,8 +21,8 @@ from comity.node.client import PermittedOutput
 from comity.protocol.decision_inputs.column_classes import list_pre_join_names
 from comity.protocol.decision_inputs.value_obligations import (
     CLASS_KEYS,
-    CONDITIONS,
     REPLACEMENTS,
+    ROW_FILTERS,
     ColumnObligation,
     resolve_obligation_columns,
 )
@@ -38,28 +38,35 @@ from comity.steps.tables.formats import build_unwritable_error
 FoldName: TypeAlias = Callable[[str], str]
 """Gives the form in which a store compares names."""
 
-exact: FoldName = str
-any_case: FoldName = str.casefold
+preserve_case: FoldName = str
+fold_case: FoldName = str.casefold
 
 
-def match_known_names(names: Sequence[str], known: Sequence[str], folded: FoldName) -> list[str]:
+def match_known_names(names: Sequence[str], known: Sequence[str], fold_name: FoldName) -> list[str]:
     """The names of a table's columns, each spelled as the known name that it stands for, if there is exactly one."""
     unknown, missing = set(names).difference(known), set(known).difference(names)
-    unknown_forms, missing_forms = Counter(map(folded, unknown)), Counter(map(folded, missing))
-    unambiguous = {form for form, count in missing_forms.items() if count == 1 and unknown_forms[form] == 1}
-    spelled = {folded(name): name for name in missing if folded(name) in unambiguous}
-    return [spelled.get(folded(name), name) if name in unknown else name for name in names]
+    unknown_counts, missing_counts = Counter(map(fold_name, unknown)), Counter(map(fold_name, missing))
+    unambiguous = {
+        folded_name
+        for folded_name, count in missing_counts.items()
+        if count == 1 and unknown_counts[folded_name] == 1
+    }
+    known_by_folded_name = {fold_name(name): name for name in missing if fold_name(name) in unambiguous}
+    return [known_by_folded_name.get(fold_name(name), name) if name in unknown else name for name in names]
 
 
 def find_allowed_columns(
-    names: Sequence[str], permitted: PermittedOutput, folded: FoldName = exact, withheld: Sequence[str] = ()
+    names: Sequence[str],
+    permitted: PermittedOutput,
+    fold_name: FoldName = preserve_case,
+    withheld: Sequence[str] = (),
 ) -> dict[str, str]:
     """The columns that a permit allows, each with its name in the record. A record names no column without a name.
 
     Args:
         withheld: columns that Comity has taken out of the table before its store got it.
     """
-    recorded = match_known_names(names, [*permitted.columns, *withheld], folded)
+    recorded = match_known_names(names, [*permitted.columns, *withheld], fold_name)
     allowed = set(permitted.filter_allowed_columns(filter(None, recorded)))
     return {name: known for name, known in zip(names, recorded, strict=True) if known in allowed}
 
@@ -70,70 +77,82 @@ def resolve_count_obligations(names: Sequence[str], permitted: PermittedOutput) 
     An obligation is repeated for each column that matches in any letter case. A name that the table lacks stays.
     """
     obligations: list[CountObligation] = []
-    for obliged in parse_count_obligations(permitted.obligations):
-        spellings = [find_matching_columns(names, column) or [column] for column in obliged.group_columns]
-        persons = find_matching_columns(filter(None, names), obliged.distinct) or [obliged.distinct]
+    for obligation in parse_count_obligations(permitted.obligations):
+        spellings = [find_matching_columns(names, column) or [column] for column in obligation.group_columns]
+        person_id_columns = find_matching_columns(filter(None, names), obligation.person_column) or [
+            obligation.person_column
+        ]
         for grouping in product(*spellings):
             obligations.extend(
-                replace(obliged.with_group_columns(grouping), distinct=name) for name in persons
+                replace(obligation.with_group_columns(grouping), person_column=name)
+                for name in person_id_columns
             )
     return select_strictest_obligations(obligations)
 
 
 def require_count_columns(names: Collection[str], obligations: Iterable[CountObligation]) -> None:
     """Raise `UnwritableError` if a table lacks a column by which an obligation groups or counts, withheld or not."""
-    for obliged in obligations:
-        column = next((name for name in obliged.columns if name not in names), None)
+    for obligation in obligations:
+        column = next((name for name in obligation.columns if name not in names), None)
         if column is None:
             continue
-        cure = "Add the column. Comity uses it for counting before withholding it."
-        forms_groups = column in obliged.group_columns
-        asks = f"requires {obliged.code} on" if forms_groups else "counts the people in each group by"
-        problem = f"The permit {asks} {column!r}, but the table has no such column. {cure}"
+        remedy = "Add the column. Comity uses it for counting before withholding it."
+        forms_groups = column in obligation.group_columns
+        requirement = (
+            f"requires {obligation.code} on" if forms_groups else "counts the people in each group by"
+        )
+        problem = f"The permit {requirement} {column!r}, but the table has no such column. {remedy}"
         raise build_unwritable_error("obligation_column_missing", problem, column=column)
 
 
 def find_matching_columns(names: Iterable[str], column: str) -> list[str]:
     """The columns that an obligation for a column covers."""
-    return [name for name in names if any_case(name) == any_case(column)]
+    return [name for name in names if fold_case(name) == fold_case(column)]
 
 
 def resolve_column_obligations(names: Collection[str], permitted: PermittedOutput) -> list[ColumnObligation]:
     """The conditions and then the replacements of those columns that a table has, with the table's names for them."""
-    changes = parse_column_obligations(permitted.obligations, names)
+    column_obligations = parse_column_obligations(permitted.obligations, names)
     return [
-        replace(change, column=name)
-        for change in changes
-        for name in find_matching_columns(names, change.column)
+        replace(column_obligation, column=name)
+        for column_obligation in column_obligations
+        for name in find_matching_columns(names, column_obligation.column)
     ]
 
 
 def find_replaced_columns(names: Collection[str], permitted: PermittedOutput) -> set[str]:
     """The columns whose values a permit replaces."""
     return {
-        change.column
-        for change in resolve_column_obligations(names, permitted)
-        if change.code not in CONDITIONS
+        column_obligation.column
+        for column_obligation in resolve_column_obligations(names, permitted)
+        if column_obligation.code not in ROW_FILTERS
     }
 
 
 def find_filter_columns(names: Collection[str], permitted: PermittedOutput) -> list[str]:
     """The columns by which a permit leaves out rows."""
-    terms = (term for term in permitted.obligations if term.code not in REPLACEMENTS)
-    asked = (column for term in terms for column in resolve_obligation_columns(term.parameters, names))
-    return [name for column in asked for name in find_matching_columns(names, column)]
+    obligations = (obligation for obligation in permitted.obligations if obligation.code not in REPLACEMENTS)
+    filter_columns = (
+        column
+        for obligation in obligations
+        for column in resolve_obligation_columns(obligation.parameters, names)
+    )
+    return [name for column in filter_columns for name in find_matching_columns(names, column)]
 
 
 def require_class_filter_columns(
-    names: Collection[str], permitted: PermittedOutput, what: str, cure: str
+    names: Collection[str], permitted: PermittedOutput, table_description: str, remedy: str
 ) -> None:
     """Check that each condition for a class has a column. Raises: UnwritableError: `obligation_column_missing`."""
-    for term in permitted.obligations:
-        is_class_condition = term.code in CONDITIONS and CLASS_KEYS in term.parameters
-        if is_class_condition and not resolve_obligation_columns(term.parameters, names):
-            asked = f"The permit requires {term.code} on the class {term.parameters['class']}"
+    for obligation in permitted.obligations:
+        is_class_condition = obligation.code in ROW_FILTERS and CLASS_KEYS in obligation.parameters
+        if is_class_condition and not resolve_obligation_columns(obligation.parameters, names):
+            requirement = (
+                f"The permit requires {obligation.code} on the class {obligation.parameters['class']}"
+            )
             raise build_unwritable_error(
-                "obligation_column_missing", f"{asked}, but {what} has no column with that class. {cure}"
+                "obligation_column_missing",
+                f"{requirement}, but {table_description} has no column with that class. {remedy}",
             )
 
 
@@ -154,34 +173,47 @@ def plan_column_obligations(
         names, permitted, "the table", "Include such a column in the returned table."
     )
     replaced = find_replaced_columns(names, permitted)
-    for change in parse_column_obligations(permitted.obligations):
-        if change.code in CONDITIONS:
+    for column_obligation in parse_column_obligations(permitted.obligations):
+        if column_obligation.code in ROW_FILTERS:
             _require_obligation_column(
-                change, names, " Add the column. Comity filters on it before any rule drops it."
+                column_obligation, names, " Add the column. Comity filters on it before any rule drops it."
             )
         elif not permitted.columns:
-            _require_no_joined_copy(change, names, replaced)
-            has_known_copy = bool(find_matching_columns(permitted.copied, change.column))
+            _require_no_joined_copy(column_obligation, names, replaced)
+            has_known_copy = bool(find_matching_columns(permitted.copied, column_obligation.column))
             if not has_known_copy:
-                _require_obligation_column(change, names)
-    changes = resolve_column_obligations(names, permitted)
-    return [change for change in changes if change.code in CONDITIONS or change.column in needed]
+                _require_obligation_column(column_obligation, names)
+    column_obligations = resolve_column_obligations(names, permitted)
+    return [
+        column_obligation
+        for column_obligation in column_obligations
+        if column_obligation.code in ROW_FILTERS or column_obligation.column in needed
+    ]
 
 
-def _require_obligation_column(change: ColumnObligation, names: Collection[str], advice: str = "") -> None:
-    if not find_matching_columns(names, change.column):
-        problem = f"The permit requires {change.code} on {change.column!r}, but the table has no such column."
-        raise build_unwritable_error("obligation_column_missing", problem + advice, column=change.column)
+def _require_obligation_column(
+    column_obligation: ColumnObligation, names: Collection[str], advice: str = ""
+) -> None:
+    if not find_matching_columns(names, column_obligation.column):
+        problem = (
+            f"The permit requires {column_obligation.code} on {column_obligation.column!r},"
+            " but the table has no such column."
+        )
+        raise build_unwritable_error(
+            "obligation_column_missing", problem + advice, column=column_obligation.column
+        )
 
 
 def _require_no_joined_copy(
-    change: ColumnObligation, names: Collection[str], replaced: Collection[str]
+    column_obligation: ColumnObligation, names: Collection[str], replaced: Collection[str]
 ) -> None:
     """Check that no column such as `email_x` would keep the values that are replaced in `email`."""
     for name in names:
-        if name not in replaced and any_case(change.column) in list_pre_join_names(any_case(name)):
+        if name not in replaced and fold_case(column_obligation.column) in list_pre_join_names(
+            fold_case(name)
+        ):
             raise build_invalid_column_error(
-                change,
+                column_obligation,
                 f"column {name!r} may be a copy of it created by a join, and would expose the original"
                 f" values. Drop or rename {name!r}, or add it to the rule.",
             )

@@ -35,21 +35,21 @@ from comity.steps.tables.contact_values import (
 )
 from comity.steps.tables.formats import build_unwritable_error
 
-NEARLY_ALL: Final = 0.9
+FULL_COPY_SHARE: Final = 0.9
 """The share of a column's distinct values that a copy has from its source. Code may fill gaps with other values."""
-STILL_MOST: Final = 0.5
+KNOWN_COPY_SHARE: Final = 0.5
 """The same share for a column that was a copy before. In a small table, one filled gap is a large share."""
-COUNTS_MIN: Final = 4
+DISTINCT_FREQUENCIES_MIN: Final = 4
 """Different numbers of rows per value that two columns must share. Evenly spread values share theirs by chance."""
-LARGE_PART: Final = 0.3
+PARTIAL_COPY_SHARE: Final = 0.3
 """The share of its distinct values, or of those of the source, from which on a column holds some of its words."""
-RARE: Final = 0.05
+RARE_SHARE_MAX: Final = 0.05
 """A value that more than this share of the rows has, and more than two rows, is no single person's."""
 SAMPLE_VALUES: Final = 1_000
 """Values by which a column of numbers is ruled out, and shared values that are tested for chance."""
-KEPT_CELLS_MAX: Final = 20_000_000
+RETAINED_CELLS_MAX: Final = 20_000_000
 """Cells without a class that are kept of earlier loads. A step may read its partitions one by one to save memory."""
-CODES_MAX: Final = 10_000
+RETAINED_HASHES_MAX: Final = 10_000
 """Distinct values that are remembered of a column beyond that, beside those that its table has in a classed column."""
 
 
@@ -59,14 +59,14 @@ class InputColumn:
 
     asset: str
     name: str
-    is_classed: bool = False
-    parts: list[Any] = field(default_factory=list[Any])
+    is_classified: bool = False
+    partition_hashes: list[Any] = field(default_factory=list[Any])
     """The hashes of the rows of each partition."""
     unhashed: deque[LazyColumn] = field(default_factory=deque[LazyColumn])
     _counts: tuple[Any, Any] | None = None
 
     def hash_next_partition(self) -> None:
-        self.parts.append(
+        self.partition_hashes.append(
             _concat_hashes(
                 [
                     hash_strings(normalize_to_strings(leaf))
@@ -80,7 +80,7 @@ class InputColumn:
         """The distinct hashes in ascending order, and the number of rows of each."""
         while self.unhashed:
             self.hash_next_partition()
-        self._counts = self._counts or np.unique(_concat_hashes(self.parts), return_counts=True)
+        self._counts = self._counts or np.unique(_concat_hashes(self.partition_hashes), return_counts=True)
         return self._counts
 
     @property
@@ -89,30 +89,33 @@ class InputColumn:
 
     def contains_hashes(self, hashes: Any) -> Any:
         """A mask of the hashes that the column has. It is ten times as fast if they ascend."""
-        own, _ = self._get_hash_counts()
-        if not len(own):
+        own_hashes, _ = self._get_hash_counts()
+        if not len(own_hashes):
             return np.zeros(len(hashes), bool)
-        return own.take(own.searchsorted(hashes), mode="clip") == hashes
+        return own_hashes.take(own_hashes.searchsorted(hashes), mode="clip") == hashes
 
     def are_rare(self, hashes: Any) -> Any:
-        own, counts = self._get_hash_counts()
-        return counts[own.searchsorted(hashes)] <= max(2, RARE * counts.sum())
+        own_hashes, counts = self._get_hash_counts()
+        return counts[own_hashes.searchsorted(hashes)] <= max(2, RARE_SHARE_MAX * counts.sum())
 
     def has_rows_in_order(self, rows: Any) -> bool:
         return self.contains_hashes(rows[:1]).all() and any(
-            np.array_equal(part, rows) for part in (*self.parts, _concat_hashes(self.parts))
+            np.array_equal(part, rows)
+            for part in (*self.partition_hashes, _concat_hashes(self.partition_hashes))
         )
 
     def has_rows_in_any_order(self, rows: Any) -> bool:
         """Whether the column has each value exactly as often as some rows do, which chance would not explain."""
-        own, counts = self._get_hash_counts()
-        if len(rows) != self.row_count or len(own) < chance_matches.SEVERAL:
+        own_hashes, counts = self._get_hash_counts()
+        if len(rows) != self.row_count or len(own_hashes) < chance_matches.SEVERAL_VALUES:
             return False
-        return len(np.unique(counts)) >= COUNTS_MIN and np.array_equal(np.sort(rows), own.repeat(counts))
+        return len(np.unique(counts)) >= DISTINCT_FREQUENCIES_MIN and np.array_equal(
+            np.sort(rows), own_hashes.repeat(counts)
+        )
 
     def is_classified_copy_of(self, source: InputColumn) -> bool:
         """Whether this is a classed copy of a source. An earlier step may have made it."""
-        return self.is_classed and source.has_rows_in_order(_concat_hashes(self.parts))
+        return self.is_classified and source.has_rows_in_order(_concat_hashes(self.partition_hashes))
 
     @property
     def row_count(self) -> int:
@@ -120,24 +123,24 @@ class InputColumn:
 
     def get_row_shares(self, hashes: Any) -> Any:
         """The share of the rows that has each of some of the column's hashes."""
-        own, counts = self._get_hash_counts()
-        return counts[own.searchsorted(hashes)] / self.row_count
+        own_hashes, counts = self._get_hash_counts()
+        return counts[own_hashes.searchsorted(hashes)] / self.row_count
 
     def has_dense_subsequence(self, rows: Any) -> bool:
         """Whether the column has some rows in their order, and closer together than chance would put them."""
         if not self.contains_hashes(rows).all():
             return False
-        own, places = _concat_hashes(self.parts).tobytes(), [0]
+        own_hashes, indexes = _concat_hashes(self.partition_hashes).tobytes(), [0]
         for row in rows:
-            places.append(own.find(row.tobytes(), places[-1]))
-            if places[-1] < 0:
+            indexes.append(own_hashes.find(row.tobytes(), indexes[-1]))
+            if indexes[-1] < 0:
                 return False
-        gaps = np.diff(places[1:]) / rows.itemsize * self.get_row_shares(rows[1:])
+        gaps = np.diff(indexes[1:]) / rows.itemsize * self.get_row_shares(rows[1:])
         return bool(gaps.mean() <= chance_matches.GAP_MAX)
 
     def may_contain_any(self, texts: Any) -> bool:
         """Whether the column may have one of a few values. A search in a long column costs less than hashes."""
-        if self.parts or sum(column.rows for column in self.unhashed) <= CODES_MAX:
+        if self.partition_hashes or sum(column.rows for column in self.unhashed) <= RETAINED_HASHES_MAX:
             return True
         return any(
             may_contain_any(leaf, texts)
@@ -151,36 +154,41 @@ class LoadedColumns:
 
     def __init__(self) -> None:
         self.columns: dict[tuple[str, str], InputColumn] = {}
-        self._kept = deque[tuple[InputColumn, LazyColumn, list[Any]]]()
-        self._kept_cells = 0
+        self._retained = deque[tuple[InputColumn, LazyColumn, list[Any]]]()
+        self._retained_cells = 0
 
-    def add_table(self, asset: str, columns: Iterable[LazyColumn], is_classed: Callable[[str], bool]) -> None:
+    def add_table(
+        self, asset: str, columns: Iterable[LazyColumn], is_classified: Callable[[str], bool]
+    ) -> None:
         """Remember one loaded table. Classed columns are hashed now, and the others only when they are needed."""
         self._enforce_memory_limit()
-        classed: list[Any] = []
+        classified_hashes: list[Any] = []
         for column in columns:
             loaded = self.columns.setdefault(
-                (asset, column.name), InputColumn(asset, column.name, is_classed(column.name))
+                (asset, column.name), InputColumn(asset, column.name, is_classified(column.name))
             )
             loaded.unhashed.append(column)
-            if loaded.is_classed:
+            if loaded.is_classified:
                 loaded.hash_next_partition()
-                classed.append(loaded.parts[-1])
+                classified_hashes.append(loaded.partition_hashes[-1])
             else:
-                self._kept.append((loaded, column, classed))
-                self._kept_cells += column.rows
+                self._retained.append((loaded, column, classified_hashes))
+                self._retained_cells += column.rows
 
     def _enforce_memory_limit(self) -> None:
-        """Bound the memory: reduce the oldest columns without a class to hashes, as `CODES_MAX` describes."""
-        while self._kept_cells > KEPT_CELLS_MAX:
-            loaded, column, classed = self._kept.popleft()
-            self._kept_cells -= column.rows
+        """Bound the memory: reduce the oldest columns without a class to hashes, as `RETAINED_HASHES_MAX` describes."""
+        while self._retained_cells > RETAINED_CELLS_MAX:
+            loaded, column, classified_hashes = self._retained.popleft()
+            self._retained_cells -= column.rows
             if loaded.unhashed and loaded.unhashed[0] is column:
                 loaded.hash_next_partition()
-                distinct = np.unique(loaded.parts.pop())
-                loaded.parts.append(
+                distinct = np.unique(loaded.partition_hashes.pop())
+                loaded.partition_hashes.append(
                     _concat_hashes(
-                        [distinct[:CODES_MAX], distinct[np.isin(distinct, _concat_hashes(classed))]]
+                        [
+                            distinct[:RETAINED_HASHES_MAX],
+                            distinct[np.isin(distinct, _concat_hashes(classified_hashes))],
+                        ]
                     )
                 )
 
@@ -200,35 +208,37 @@ class OutputColumn:
     def __init__(self, name: str, sources: Sequence[InputColumn]) -> None:
         self.name, self.sources = name, sources
         self._texts: list[Any] = []
-        self._rows: list[Any] = []
-        self._other_values = 0
-        self._in_prose: list[InputColumn] = []
+        self._hash_batches: list[Any] = []
+        self._unmatched_count = 0
+        self._sources_in_free_text: list[InputColumn] = []
 
     def add_batch(self, cells: Any) -> None:
         """Keep a batch that shares values with a source (many, if numbers or times). Note addresses within texts."""
         if is_number_or_time(cells):
             sample = np.unique(hash_strings(normalize_to_strings(sample_non_null(cells, SAMPLE_VALUES))))
-            if self._is_in_any_source(sample).sum() <= LARGE_PART * len(sample):
-                self._other_values += len(sample)
+            if self._is_in_any_source(sample).sum() <= PARTIAL_COPY_SHARE * len(sample):
+                self._unmatched_count += len(sample)
                 return
         deduplicated = deduplicate_if_repetitive(cells)
         texts = normalize_to_strings(deduplicated)
         rows = hash_strings(texts)
         if any(self._is_in_any_source(np.sort(part)).any() for part in (rows[:SAMPLE_VALUES], rows)):
             self._texts.append(texts if deduplicated is cells else normalize_to_strings(cells))
-            self._rows.append(rows if deduplicated is cells else hash_strings(self._texts[-1]))
+            self._hash_batches.append(rows if deduplicated is cells else hash_strings(self._texts[-1]))
         else:
-            self._other_values += len(np.unique(rows[:CODES_MAX]))
+            self._unmatched_count += len(np.unique(rows[:RETAINED_HASHES_MAX]))
         if not is_number_or_time(cells):
             addresses = np.sort(hash_strings(extract_embedded_addresses(texts)))
-            self._in_prose += (source for source in self.sources if source.contains_hashes(addresses).any())
+            self._sources_in_free_text += (
+                source for source in self.sources if source.contains_hashes(addresses).any()
+            )
 
     def _is_in_any_source(self, hashes: Any) -> Any:
         return np.logical_or.reduce([source.contains_hashes(hashes) for source in self.sources])
 
     @cached_property
     def row_hashes(self) -> Any:
-        return _concat_hashes(self._rows)
+        return _concat_hashes(self._hash_batches)
 
     @cached_property
     def _first_row_indexes(self) -> Any:
@@ -247,56 +257,58 @@ class OutputColumn:
     def _all_texts(self) -> Any:
         return pa.concat_arrays(self._texts)
 
-    def _get_distinct_values(self, places: Any) -> Any:
-        return self._all_texts.take(self._first_row_indexes[places])
+    def _get_distinct_values(self, indexes: Any) -> Any:
+        return self._all_texts.take(self._first_row_indexes[indexes])
 
     def _compute_share(self, mask: Any) -> float:
-        return float(mask.sum()) / (len(mask) + self._other_values)
+        return float(mask.sum()) / (len(mask) + self._unmatched_count)
 
     def _sample_shared_values(self, source: InputColumn, mask: Any) -> dict[str, bool]:
         """Some of the values that the source has, each with whether it is rare there."""
-        places = _sample_indexes(mask)
+        indexes = _sample_indexes(mask)
         return dict(
             zip(
-                self._get_distinct_values(places).to_pylist(),
-                source.are_rare(self.distinct_hashes[places]),
+                self._get_distinct_values(indexes).to_pylist(),
+                source.are_rare(self.distinct_hashes[indexes]),
                 strict=True,
             )
         )
 
     def iter_matches(
-        self, others: Sequence[InputColumn], earlier: Sequence[InputColumn]
+        self, others: Sequence[InputColumn], known_sources: Sequence[InputColumn]
     ) -> Iterator[CopyMatch]:
         """Yield the sources of the column's values, unless chance or `others` explain the shared values.
 
-        A whole copy has `NEARLY_ALL` distinct values from its source. Partial copies are searched for only if no source
+        A whole copy has `FULL_COPY_SHARE` distinct values from its source. Partial copies are searched for only if no source
         has enough for a whole copy. A source with less still counts as `some` if a text contains one of its addresses.
 
         Args:
             others: the input columns from which it would get no new class. They may explain shared values.
-            earlier: the sources that it has copied before. The share `STILL_MOST` is enough for these.
+            earlier: the sources that it has copied before. The share `KNOWN_COPY_SHARE` is enough for these.
         """
         masks = ((source, source.contains_hashes(self.distinct_hashes)) for source in self.sources)
         shared = {source: mask for source, mask in masks if mask.any()}
-        whole = {source: mask for source, mask in shared.items() if self._compute_share(mask) >= NEARLY_ALL}
-        has_no_values = len(self.row_hashes) + self._other_values == 0
+        full_copies = {
+            source: mask for source, mask in shared.items() if self._compute_share(mask) >= FULL_COPY_SHARE
+        }
+        has_no_values = len(self.row_hashes) + self._unmatched_count == 0
         if has_no_values:
             yield from (
-                CopyMatch(self.name, source, "all") for source in earlier if not source.distinct_count
+                CopyMatch(self.name, source, "all") for source in known_sources if not source.distinct_count
             )
         for source, mask in shared.items():
-            excusing = [other for other in others if not other.is_classified_copy_of(source)]
-            if source in earlier and self._is_still_copy(mask, excusing):
-                whole[source] = mask
+            other_explanations = [other for other in others if not other.is_classified_copy_of(source)]
+            if source in known_sources and self._is_still_copy(mask, other_explanations):
+                full_copies[source] = mask
                 yield CopyMatch(self.name, source, "all")
-            elif source in whole:
-                extent = self._classify_copy(source, mask, excusing)
+            elif source in full_copies:
+                extent = self._classify_copy(source, mask, other_explanations)
                 if extent:
                     yield CopyMatch(self.name, source, extent)
-        if not whole:
+        if not full_copies:
             yield from self._find_partial_matches(shared, others)
-        for source in dict.fromkeys(self._in_prose):
-            if source not in whole:
+        for source in dict.fromkeys(self._sources_in_free_text):
+            if source not in full_copies:
                 yield CopyMatch(self.name, source, "some")
 
     def _find_partial_matches(
@@ -309,14 +321,14 @@ class OutputColumn:
         if not parts:
             return []
         # Code may take each value from one of several columns.
-        is_made_of_parts = self._compute_share(np.logical_or.reduce(list(parts.values()))) >= NEARLY_ALL
+        is_made_of_parts = self._compute_share(np.logical_or.reduce(list(parts.values()))) >= FULL_COPY_SHARE
         return [CopyMatch(self.name, source, "all" if is_made_of_parts else "some") for source in parts]
 
     def _is_still_copy(self, mask: Any, others: Sequence[InputColumn]) -> bool:
         """Whether an earlier copy is still a copy. Other columns may have a few of its values by chance."""
-        if self._compute_share(mask) < STILL_MOST:
+        if self._compute_share(mask) < KNOWN_COPY_SHARE:
             return False
-        if mask.sum() < chance_matches.SEVERAL:
+        if mask.sum() < chance_matches.SEVERAL_VALUES:
             return True
         return bool(self._find_unexplained_values(mask, others).any())
 
@@ -336,13 +348,13 @@ class OutputColumn:
                 return "doubtful" if self._may_be_labels(source, mask) else "all"
             # The other column may only lack its class.
             return "doubtful" if any(map(classify_contact_value, sample)) else ""
-        for has_rows_of in (self._is_ordered_copy, self._is_filtered_copy, self._is_reordered_copy):
-            if has_rows_of(source):
-                alike = (
+        for is_copy_of in (self._is_ordered_copy, self._is_filtered_copy, self._is_reordered_copy):
+            if is_copy_of(source):
+                similar_columns = (
                     other for other in others if other.may_contain_any(self._get_distinct_values(slice(1)))
                 )
-                return "" if any(map(has_rows_of, alike)) else "all"
-        shares_few_values = len(sample) < min(chance_matches.MANY, max(3, source.distinct_count))
+                return "" if any(map(is_copy_of, similar_columns)) else "all"
+        shares_few_values = len(sample) < min(chance_matches.MANY_VALUES, max(3, source.distinct_count))
         if shares_few_values:
             return ""
         return "doubtful" if self._find_unexplained_values(mask, others).any() else ""
@@ -375,7 +387,7 @@ class OutputColumn:
         return chance_matches.are_sparse_in_input(
             list(sample),
             source.distinct_count,
-            lambda near: source.contains_hashes(hash_strings(near)).mean(),
+            lambda neighbors: source.contains_hashes(hash_strings(neighbors)).mean(),
         )
 
     def _is_reordered_copy(self, source: InputColumn) -> bool:
@@ -395,7 +407,7 @@ class OutputColumn:
         """Whether the values that the column shares with a source (`mask`) are a partial copy, and not chance.
 
         Contact data among mostly other texts count even if `others` have them. Otherwise only values that `others` lack
-        count: one identifier that is not all digits, or a `LARGE_PART` of distinctive texts that are not just labels.
+        count: one identifier that is not all digits, or a `PARTIAL_COPY_SHARE` of distinctive texts that are not just labels.
         """
         sample = self._sample_shared_values(source, mask)
         if not chance_matches.are_distinctive_strings(sample):
@@ -413,8 +425,8 @@ class OutputColumn:
         if self._may_be_labels(source, unexplained):
             return False
         # Other people have the same names, and other numbers are equal, now and then.
-        is_large = unexplained.sum() >= LARGE_PART * min(
-            len(unexplained) + self._other_values, max(chance_matches.MANY, source.distinct_count)
+        is_large = unexplained.sum() >= PARTIAL_COPY_SHARE * min(
+            len(unexplained) + self._unmatched_count, max(chance_matches.MANY_VALUES, source.distinct_count)
         )
         return bool(is_large) and chance_matches.are_distinctive_strings(sample)
 
@@ -442,8 +454,8 @@ def _find_source_of_column_name(name: str, sources: Iterable[InputColumn]) -> In
 def find_copied_columns(
     columns: Iterable[LazyColumn],
     loaded: Sequence[InputColumn],
-    sources_of: Callable[[str], Sequence[InputColumn]],
-    earlier_of: Callable[[str], Sequence[InputColumn]] = lambda _: (),
+    get_sources: Callable[[str], Sequence[InputColumn]],
+    get_known_sources: Callable[[str], Sequence[InputColumn]] = lambda _: (),
 ) -> list[CopyMatch]:
     """Compare the columns of an output with the loaded ones.
 
@@ -458,25 +470,25 @@ def find_copied_columns(
     is_empty = True
     for column in columns:
         is_empty = is_empty and not column.rows
-        if holder := _find_source_of_column_name(
-            column.name, (source for source in loaded if source.is_classed)
+        if name_source := _find_source_of_column_name(
+            column.name, (source for source in loaded if source.is_classified)
         ):
             text = (
-                f"Some column names are values from `{holder.name}`, and column names are stored in Comity's"
+                f"Some column names are values from `{name_source.name}`, and column names are stored in Comity's"
                 " records. Rename those columns."
             )
-            raise build_unwritable_error("column_copied", text, column="(names)", source=holder.name)
-        sources = sources_of(column.name)
+            raise build_unwritable_error("column_copied", text, column="(names)", source=name_source.name)
+        sources = get_sources(column.name)
         if not sources:
             continue
-        for place, leaf in enumerate(iter_leaf_arrays(column.read())):
-            compared.setdefault((column.name, place), OutputColumn(column.name, sources)).add_batch(leaf)
+        for index, leaf in enumerate(iter_leaf_arrays(column.read())):
+            compared.setdefault((column.name, index), OutputColumn(column.name, sources)).add_batch(leaf)
     if is_empty:
-        return [CopyMatch(name, source, "all") for name, _ in compared for source in earlier_of(name)]
+        return [CopyMatch(name, source, "all") for name, _ in compared for source in get_known_sources(name)]
     copies: list[CopyMatch] = []
     for output in compared.values():
         others = [other for other in loaded if other not in output.sources]
-        copies.extend(output.iter_matches(others, earlier_of(output.name)))
+        copies.extend(output.iter_matches(others, get_known_sources(output.name)))
     return copies
 
 

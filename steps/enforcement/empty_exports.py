@@ -32,8 +32,8 @@ def restrict_empty_export(value: Any, permitted: PermittedOutput) -> RestrictedT
     require_allowlist(permitted)
     # Build a new table, because the metadata of the original may contain data.
     table = pa.table({})
-    blank: object = table
+    empty_value: object = table
     if kind is not pa.Table:
-        blank = pd.DataFrame() if isinstance(value, pd.DataFrame) else convert_to_kind(table, POLARS)
+        empty_value = pd.DataFrame() if isinstance(value, pd.DataFrame) else convert_to_kind(table, POLARS)
     header = pa.table({name: pa.nulls(0) for name in permitted.columns})
-    return RestrictedTable(header, (), (), blank) if type(blank) is kind else None
+    return RestrictedTable(header, (), (), empty_value) if type(empty_value) is kind else None

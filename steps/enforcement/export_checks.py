@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from comity.node.client import PermittedOutput
 from comity.node.client.column_schemas import FINDINGS_MAX, ContactKind
-from comity.node.client.export_schemas import ALL_WITHHELD_FIX, REVIEW
+from comity.node.client.export_schemas import ALL_WITHHELD_FIX, REVIEW_COMMAND
 from comity.node.client.flag_names import is_contact_flag_name
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
-from comity.protocol.decision_inputs.value_obligations import COARSER, CONDITIONS, expand_class_to_columns
+from comity.protocol.decision_inputs.value_obligations import COARSER, ROW_FILTERS, expand_class_to_columns
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
 from comity.steps.enforcement.column_names import resolve_column_obligations
 from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwritable_error
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 ContactFindings: TypeAlias = Mapping[str, Mapping[ContactKind, int]]
 """By column: the number of distinct values of each kind."""
-COLUMNS_NAMED_MAX: Final = 60
+REPORTED_COLUMNS_MAX: Final = 60
 """Most columns that one of these errors names: those of a usual table. The review shows all."""
 
 
@@ -47,12 +47,14 @@ _KIND_NAMES: Final = {
 
 
 def format_column_names(names: Sequence[str]) -> str:
-    shown = [name if name.isprintable() else repr(name) for name in names if not looks_like_email(name)]
-    if names and not shown:
+    displayed = [name if name.isprintable() else repr(name) for name in names if not looks_like_email(name)]
+    if names and not displayed:
         count = "1 column" if len(names) == 1 else f"{len(names)} columns"
         return f"{count} named like an email address"
-    more = len(names) - len(shown[:COLUMNS_NAMED_MAX])
-    return ", ".join([*shown[:COLUMNS_NAMED_MAX], *([f"{more} more"] if more else [])])
+    omitted_count = len(names) - len(displayed[:REPORTED_COLUMNS_MAX])
+    return ", ".join(
+        [*displayed[:REPORTED_COLUMNS_MAX], *([f"{omitted_count} more"] if omitted_count else [])]
+    )
 
 
 def find_undecided_columns(withheld: Sequence[str], permitted: PermittedOutput) -> list[str]:
@@ -70,47 +72,50 @@ def require_allowlist(permitted: PermittedOutput, names: Sequence[str] = ()) -> 
     if export is None:
         return
     label = "" if all(map(looks_like_email, names)) else "the columns "
-    has = f" It has {label}{format_column_names(names)}." if names else ""
+    columns_sentence = f" It has {label}{format_column_names(names)}." if names else ""
     if export.kind == "unplaced":
-        text = f"The asset appears to be an export, but no policy entry says whether it is one.{has}"
-        cure = 'or add a policy entry for it with data_class = "internal" or "outgoing".'
+        text = f"The asset appears to be an export, but no policy entry says whether it is one.{columns_sentence}"
+        remedy = 'or add a policy entry for it with data_class = "internal" or "outgoing".'
         raise build_unwritable_error(
-            "export_unplaced", f"{text} Run `{export.review}`, {cure}", asset=permitted.asset
+            "export_unplaced", f"{text} Run `{export.review}`, {remedy}", asset=permitted.asset
         )
     if export.kind == "unlisted" and export.withhold and not find_undecided_columns(names, permitted):
         text = (
-            f"The asset is a closed export, and the policy withholds all of its columns.{has}"
+            f"The asset is a closed export, and the policy withholds all of its columns.{columns_sentence}"
             f" {as_sentence(ALL_WITHHELD_FIX)}"
         )
         raise build_unwritable_error("export_unlisted", text, asset=permitted.asset)
     if export.kind == "unlisted":
-        text = f"The asset is a closed export, but it has no allowlist of columns that may be exported.{has}"
-        cure = "or add `keep = [...]` to its policy entry and publish the policy."
-        if export.review != REVIEW:
-            cure += (
+        text = (
+            "The asset is a closed export,"
+            f" but it has no allowlist of columns that may be exported.{columns_sentence}"
+        )
+        remedy = "or add `keep = [...]` to its policy entry and publish the policy."
+        if export.review != REVIEW_COMMAND:
+            remedy += (
                 " The allowlist takes effect once your partners have signed it. To check its status, run"
                 " `comity coalition proposals`."
             )
         raise build_unwritable_error(
-            "export_unlisted", f"{text} Run `{export.review}`, {cure}", asset=permitted.asset
+            "export_unlisted", f"{text} Run `{export.review}`, {remedy}", asset=permitted.asset
         )
 
 
 def validate_export_columns(names: Sequence[str], permitted: PermittedOutput) -> None:
-    """Raise `UnwritableError` as `require_list`, or if a table has a kept column that is personal."""
+    """Raise `UnwritableError` as `require_allowlist`, or if a table has a kept column that is personal."""
     require_allowlist(permitted, names)
     _require_no_pii_in_column_names(names, permitted)
     origins = permitted.export.personal if permitted.export is not None else {}
     reasons: dict[str, str] = {}
-    for listed, origin in origins.items():
-        why = (
+    for listed_name, origin in origins.items():
+        reason = (
             f"inherits the class `personal` from {unescape_asset_names(origin)}"
             if origin
             else "has the class `personal`"
         )
-        reasons |= dict.fromkeys(filter_listed_columns(names, [listed]), why)
+        reasons |= dict.fromkeys(filter_listed_columns(names, [listed_name]), reason)
     if reasons:
-        hint = f" If the column is a boolean flag, use `plain`, which `{REVIEW}` also suggests."
+        hint = f" If the column is a boolean flag, use `plain`, which `{REVIEW_COMMAND}` also suggests."
         raise build_personal_data_error(
             reasons, permitted, hint if any(map(is_contact_flag_name, reasons)) else ""
         )
@@ -131,19 +136,19 @@ def build_personal_data_error(
     """
     from comity.protocol.serialization.toml_values import quote_toml_string
 
-    names = list(reasons)[:COLUMNS_NAMED_MAX]
-    stated = "; ".join(f"column `{name}` {reasons[name]}" for name in names)
-    listed = f"[{', '.join(map(quote_toml_string, names))}]"
-    fixes = f"`keep_personal = {listed}` if the personal data may be exported"
+    names = list(reasons)[:REPORTED_COLUMNS_MAX]
+    reasons_text = "; ".join(f"column `{name}` {reasons[name]}" for name in names)
+    toml_list = f"[{', '.join(map(quote_toml_string, names))}]"
+    fixes = f"`keep_personal = {toml_list}` if the personal data may be exported"
     if plain := [quote_toml_string(name) for name in names if name not in always_searched]:
         fixes += f", or `plain = [{', '.join(plain)}]` if the data is not personal"
     else:
         fixes = f"or {fixes}"
-    problem = f"The export's allowlist includes personal data: {stated}."
+    problem = f"The export's allowlist includes personal data: {reasons_text}."
     text = (
         f"Remove {'the column' if len(names) == 1 else 'these columns'} from `keep`, or add one of the"
         f" following to the policy entry for {get_asset_path(permitted)}:"
-        f" `mask = {listed}` (or `pseudonymize` or `generalize`) to replace the values, {fixes}.{more} If the"
+        f" `mask = {toml_list}` (or `pseudonymize` or `generalize`) to replace the values, {fixes}.{more} If the"
         " entry already has that setting, extend it instead of adding it again. If `mask` is a table, add"
         f' `{quote_toml_string(names[0])} = "hidden"` inside its braces. Then run `comity policy publish`.'
     )
@@ -164,7 +169,7 @@ def get_columns_to_scan(names: Iterable[str], permitted: PermittedOutput) -> lis
         return []
     allowed = permitted.filter_allowed_columns(names)
     changes = resolve_column_obligations(allowed, permitted)
-    skipped = {change.column for change in changes if change.code not in (COARSER, *CONDITIONS)}
+    skipped = {change.column for change in changes if change.code not in (COARSER, *ROW_FILTERS)}
     skipped.update(filter_listed_columns(allowed, export.unsearched))
     return [name for name in allowed if name not in skipped]
 

@@ -15,20 +15,20 @@ _STATISTIC: Final = re.compile(r"count|unique|top|freq|mean|std|min|max|\d{1,3}(
 """The row labels of `describe()`."""
 
 
-def require_permitted_labels(flat: Any, layout: FrameLayout | None, permitted: PermittedOutput) -> None:
+def require_permitted_labels(table: Any, layout: FrameLayout | None, permitted: PermittedOutput) -> None:
     """Raise `UnwritableError` unless the permit can be applied to a pandas or Arrow table by its column names."""
     if layout is None or layout.is_stored or not has_output_constraints(permitted):
         return
     for name in layout.unnamed:
         if not permitted.filter_allowed_columns([name]) or not (
-            permitted.columns or _has_only_summary_labels(flat, name, permitted)
+            permitted.columns or _has_only_summary_labels(table, name, permitted)
         ):
             raise build_index_error("contains data but has no name, so the policy cannot be applied to it")
     if permitted.columns or permitted.has_allowlist or not layout.labels:
         return
     label_parts = [part for parts in layout.labels.values() for part in parts]
-    words = [part for part in (*layout.axes, *label_parts) if isinstance(part, str)]
-    if not _are_columns_unrestricted([word for word in dict.fromkeys(words) if word], permitted):
+    labels = [part for part in (*layout.axes, *label_parts) if isinstance(part, str)]
+    if not _are_columns_unrestricted([label for label in dict.fromkeys(labels) if label], permitted):
         raise build_unwritable_error(
             "columns_not_named",
             "The table pivots on or aggregates a column that the policy withholds or masks, so its column"
@@ -37,15 +37,15 @@ def require_permitted_labels(flat: Any, layout: FrameLayout | None, permitted: P
         )
 
 
-def _has_only_summary_labels(flat: Any, name: str, permitted: PermittedOutput) -> bool:
+def _has_only_summary_labels(table: Any, name: str, permitted: PermittedOutput) -> bool:
     """Check whether a column lists only statistics or the table's own column names, as in `describe()` or `corr()`."""
-    cells = flat[name]
+    cells = table[name]
     is_arrow = hasattr(cells, "to_pylist")
     labels = set(map(str, cells.to_pylist() if is_arrow else cells))
     others = [label for label in labels if not _STATISTIC.fullmatch(label)]
-    return set(others) <= set(flat.column_names if is_arrow else flat.columns) and _are_columns_unrestricted(
-        others, permitted
-    )
+    return set(others) <= set(
+        table.column_names if is_arrow else table.columns
+    ) and _are_columns_unrestricted(others, permitted)
 
 
 def _are_columns_unrestricted(names: list[str], permitted: PermittedOutput) -> bool:

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 from comity.node.client import CodedReason, PermittedOutput, WithheldData
 from comity.protocol.decision_inputs.value_obligations import (
     CLASS_KEYS,
-    CONDITIONS,
     REPLACEMENTS,
+    ROW_FILTERS,
     VALUE_OBLIGATIONS,
     ColumnObligation,
     build_column_obligations,
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from comity.steps.tables.arrow import Table
 
 NOT_ENFORCEABLE: Final = "restriction_not_enforceable"
-NAMED_MAX: Final = 8
+ERROR_COLUMNS_MAX: Final = 8
 """Most columns that an error names."""
 
 PASSES_MAX: Final = 64
@@ -37,9 +37,9 @@ MIN_GROUP_ROWS: Final = "min_group_rows"
 """Obligation: every group of rows with equal `column` or `columns` has at least `rows` rows, or so many persons."""
 MIN_COUNT: Final = "min_count"
 """Obligation: every row has a number of at least `least` in `column`, for example the number of persons it is about."""
-_LEAST: Final = {MIN_GROUP_ROWS: "rows", MIN_COUNT: "least"}
+_MINIMUM_PARAMETERS: Final = {MIN_GROUP_ROWS: "rows", MIN_COUNT: "least"}
 """The parameter of each obligation that is a number."""
-_PERSONS: Final = f"comity_{secrets.token_hex(8)}"
+_PERSON_COLUMN_PREFIX: Final = f"comity_{secrets.token_hex(8)}"
 """Begins the names of the columns that tell persons apart while they are counted. No table has such a name."""
 
 
@@ -73,33 +73,33 @@ class CountObligation:
 
     code: str
     column: str
-    least: int
-    distinct: str = ""
-    further: tuple[str, ...] = ()
+    minimum: int
+    person_column: str = ""
+    extra_columns: tuple[str, ...] = ()
 
     @property
     def group_columns(self) -> tuple[str, ...]:
-        return (self.column, *self.further)
+        return (self.column, *self.extra_columns)
 
     def with_group_columns(self, columns: Iterable[str]) -> CountObligation:
-        first, *further = dict.fromkeys(columns)
-        return replace(self, column=first, further=tuple(further))
+        first, *extra_columns = dict.fromkeys(columns)
+        return replace(self, column=first, extra_columns=tuple(extra_columns))
 
     def project_onto_columns(self, names: Collection[str]) -> CountObligation | None:
         """The obligation that follows for a table with only some columns: its groups are unions of the real groups."""
-        shown = [name for name in self.group_columns if name in names]
-        return self.with_group_columns(shown) if shown else None
+        present_columns = [name for name in self.group_columns if name in names]
+        return self.with_group_columns(present_columns) if present_columns else None
 
     @property
     def columns(self) -> list[str]:
         """The columns that it reads."""
-        return [*self.group_columns, self.distinct] if self.distinct else [*self.group_columns]
+        return [*self.group_columns, self.person_column] if self.person_column else [*self.group_columns]
 
 
 def map_person_id_columns(obligations: Iterable[CountObligation]) -> dict[str, str]:
     """The columns that name persons, each with the name under which its ids are counted, in one spelling each."""
-    names = sorted({obliged.distinct for obliged in obligations if obliged.distinct})
-    return {name: f"{_PERSONS}_{number}" for number, name in enumerate(names)}
+    names = sorted({obligation.person_column for obligation in obligations if obligation.person_column})
+    return {name: f"{_PERSON_COLUMN_PREFIX}_{number}" for number, name in enumerate(names)}
 
 
 def is_withholding_data(permitted: PermittedOutput) -> bool:
@@ -121,17 +121,20 @@ def needs_restricting_engine(permitted: PermittedOutput) -> bool:
 
 def has_value_obligations(permitted: PermittedOutput) -> bool:
     """Whether a permit replaces values, or has a condition. Nobody can tell from a table that these were met."""
-    return any(term.code in VALUE_OBLIGATIONS for term in permitted.obligations)
+    return any(obligation.code in VALUE_OBLIGATIONS for obligation in permitted.obligations)
 
 
 def has_class_replacement(permitted: PermittedOutput) -> bool:
     """Whether a permit replaces all columns of a class, whichever a table has."""
-    return any(term.code in REPLACEMENTS and CLASS_KEYS in term.parameters for term in permitted.obligations)
+    return any(
+        obligation.code in REPLACEMENTS and CLASS_KEYS in obligation.parameters
+        for obligation in permitted.obligations
+    )
 
 
 def has_person_count_obligation(permitted: PermittedOutput) -> bool:
     """Whether a permit has an obligation about groups that counts persons."""
-    return any("distinct" in term.parameters for term in permitted.obligations)
+    return any("distinct" in obligation.parameters for obligation in permitted.obligations)
 
 
 def has_output_constraints(permitted: PermittedOutput) -> bool:
@@ -155,20 +158,20 @@ def find_unverifiable_count_obligations(permitted: PermittedOutput) -> list[Coun
 
     The permit withholds that column, or replaces the persons in it.
     """
-    terms = permitted.obligations if has_person_count_obligation(permitted) else ()
-    persons = map_person_id_columns(parse_count_obligations(terms))
+    obligations = permitted.obligations if has_person_count_obligation(permitted) else ()
+    persons = map_person_id_columns(parse_count_obligations(obligations))
     replaced = {
         change.column.casefold()
-        for change in parse_column_obligations(terms, persons)
-        if change.code not in CONDITIONS
+        for change in parse_column_obligations(obligations, persons)
+        if change.code not in ROW_FILTERS
     }
-    hidden: list[CountObligation] = []
-    for obliged in parse_count_obligations(permitted.obligations):
-        for name in obliged.columns:
+    unverifiable: list[CountObligation] = []
+    for obligation in parse_count_obligations(permitted.obligations):
+        for name in obligation.columns:
             is_withheld = not is_column_allowed(permitted, name)
-            if is_withheld or (name == obliged.distinct and name.casefold() in replaced):
-                hidden.append(obliged.with_group_columns([name]))
-    return hidden
+            if is_withheld or (name == obligation.person_column and name.casefold() in replaced):
+                unverifiable.append(obligation.with_group_columns([name]))
+    return unverifiable
 
 
 def with_obligations_satisfied(permitted: PermittedOutput) -> PermittedOutput:
@@ -182,19 +185,19 @@ def require_direct_write_verifiable(permitted: PermittedOutput) -> None:
     That is so if the permit replaces values, has a condition on rows, or groups or counts by a withheld column.
     """
     if has_value_obligations(permitted):
-        why = (
+        reason = (
             f"The permit for {permitted.asset} masks values or filters rows, which only Comity can do, so"
             " the step cannot write the table directly."
         )
-        raise build_unwritable_error(NOT_ENFORCEABLE, why, asset=permitted.asset)
-    if hidden := find_unverifiable_count_obligations(permitted):
-        column = hidden[0].column
-        why = (
+        raise build_unwritable_error(NOT_ENFORCEABLE, reason, asset=permitted.asset)
+    if unverifiable := find_unverifiable_count_obligations(permitted):
+        column = unverifiable[0].column
+        reason = (
             f"The permit filters rows on column {column!r} and also withholds that column, so Comity cannot"
             " verify that those rows were removed. Include the column in the returned table, or remove"
             ' `beyond_permit = "discard"`.'
         )
-        raise build_unwritable_error("obligation_column_missing", why, column=column)
+        raise build_unwritable_error("obligation_column_missing", reason, column=column)
 
 
 def require_uniform_partitions(permitted: Sequence[PermittedOutput]) -> None:
@@ -211,7 +214,7 @@ def require_uniform_partitions(permitted: Sequence[PermittedOutput]) -> None:
 
 
 def parse_column_obligations(
-    terms: Iterable[CodedReason], names: Collection[str] = ()
+    obligations: Iterable[CodedReason], names: Collection[str] = ()
 ) -> list[ColumnObligation]:
     """The conditions and replacements among the obligations of a permit. A class is looked up only among `names`.
 
@@ -219,61 +222,72 @@ def parse_column_obligations(
         UnwritableError: `obligation_invalid`.
     """
     try:
-        return build_column_obligations(((term.code, term.parameters) for term in terms), names)
+        return build_column_obligations(
+            ((obligation.code, obligation.parameters) for obligation in obligations), names
+        )
     except DecodeError as exc:
         raise build_unwritable_error("obligation_invalid", str(exc)) from exc
 
 
 def validate_obligations(obligations: Iterable[CodedReason]) -> None:
     """Raise `UnwritableError` if an obligation is unknown to this release, or has invalid parameters."""
-    terms = list(obligations)
-    parse_count_obligations(terms)
-    parse_column_obligations(terms)
+    obligation_list = list(obligations)
+    parse_count_obligations(obligation_list)
+    parse_column_obligations(obligation_list)
 
 
-def parse_count_obligations(terms: Iterable[CodedReason]) -> list[CountObligation]:
-    """A permit's obligations about groups and counts, reduced to the `strictest`. Raises as `require_known`."""
+def parse_count_obligations(obligations: Iterable[CodedReason]) -> list[CountObligation]:
+    """A permit's obligations about groups and counts, reduced to the `strictest`. Raises as `validate_obligations`."""
     return select_strictest_obligations(
-        _parse_count_obligation(term) for term in terms if term.code not in VALUE_OBLIGATIONS
+        _parse_count_obligation(obligation)
+        for obligation in obligations
+        if obligation.code not in VALUE_OBLIGATIONS
     )
 
 
 def select_strictest_obligations(obligations: Iterable[CountObligation]) -> list[CountObligation]:
     """The obligation with the largest number, among those for the same columns."""
     largest = {
-        (obliged.code, obliged.group_columns, obliged.distinct): obliged for obliged in sorted(obligations)
+        (obligation.code, obligation.group_columns, obligation.person_column): obligation
+        for obligation in sorted(obligations)
     }
     return sorted(largest.values())
 
 
-def _parse_count_obligation(term: CodedReason) -> CountObligation:
-    least_key = _LEAST.get(term.code)
-    if least_key is None:
+def _parse_count_obligation(obligation: CodedReason) -> CountObligation:
+    minimum_key = _MINIMUM_PARAMETERS.get(obligation.code)
+    if minimum_key is None:
         raise build_unwritable_error(
             "obligation_unknown",
-            f"The permit requires {term.code}, which this version of Comity does not support.",
-            obligation=term.code,
+            f"The permit requires {obligation.code}, which this version of Comity does not support.",
+            obligation=obligation.code,
         )
-    column_key = "columns" if term.code == MIN_GROUP_ROWS and "columns" in term.parameters else "column"
-    column, least = term.parameters.get(column_key), term.parameters.get(least_key)
-    distinct = term.parameters.get("distinct", "") if term.code == MIN_GROUP_ROWS else ""
-    expected_keys = {column_key, least_key, "distinct"} if distinct else {column_key, least_key}
-    if set(term.parameters) != expected_keys or not isinstance(column, str) or not isinstance(distinct, str):
+    column_key = (
+        "columns" if obligation.code == MIN_GROUP_ROWS and "columns" in obligation.parameters else "column"
+    )
+    column, minimum = obligation.parameters.get(column_key), obligation.parameters.get(minimum_key)
+    distinct = obligation.parameters.get("distinct", "") if obligation.code == MIN_GROUP_ROWS else ""
+    expected_keys = {column_key, minimum_key, "distinct"} if distinct else {column_key, minimum_key}
+    if (
+        set(obligation.parameters) != expected_keys
+        or not isinstance(column, str)
+        or not isinstance(distinct, str)
+    ):
         raise build_unwritable_error(
             "obligation_invalid",
-            f"Invalid obligation in the permit: {term.code} requires a column and `{least_key}`.",
+            f"Invalid obligation in the permit: {obligation.code} requires a column and `{minimum_key}`.",
         )
-    if not isinstance(least, int) or isinstance(least, bool) or least < 1:
+    if not isinstance(minimum, int) or isinstance(minimum, bool) or minimum < 1:
         raise build_unwritable_error(
             "obligation_invalid",
-            f"{term.code} requires `{least_key}` to be an integer of at least 1, got {least!r}.",
+            f"{obligation.code} requires `{minimum_key}` to be an integer of at least 1, got {minimum!r}.",
         )
     if column_key == "columns" and not all(column.split("|")):
         raise build_unwritable_error(
-            "obligation_invalid", f"{term.code} has an empty name in `columns`. Correct the rule."
+            "obligation_invalid", f"{obligation.code} has an empty name in `columns`. Correct the rule."
         )
-    return CountObligation(term.code, column, least, distinct).with_group_columns(
-        resolve_obligation_columns(term.parameters)
+    return CountObligation(obligation.code, column, minimum, distinct).with_group_columns(
+        resolve_obligation_columns(obligation.parameters)
     )
 
 
@@ -294,7 +308,7 @@ def build_non_numeric_column_error(column: str) -> UnwritableError:
     )
 
 
-def build_invalid_column_error(change: ColumnObligation, why: str) -> UnwritableError:
+def build_invalid_column_error(change: ColumnObligation, reason: str) -> UnwritableError:
     """The error for a column that cannot be changed."""
-    problem = f"The permit requires {change.code} on column {change.column!r}, but {as_sentence(why)}"
+    problem = f"The permit requires {change.code} on column {change.column!r}, but {as_sentence(reason)}"
     return build_unwritable_error("obligation_column_invalid", problem, column=change.column)

@@ -16,7 +16,7 @@ from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS
 from comity.protocol.serialization.name_escaping import add_indefinite_article
 from comity.steps.enforcement.column_names import find_replaced_columns
 from comity.steps.enforcement.frame_labels import require_permitted_labels
-from comity.steps.enforcement.obligations import NAMED_MAX, NOT_ENFORCEABLE, is_withholding_data
+from comity.steps.enforcement.obligations import ERROR_COLUMNS_MAX, NOT_ENFORCEABLE, is_withholding_data
 from comity.steps.tables.arrow import (
     Table,
     is_batch_reader,
@@ -33,7 +33,7 @@ from comity.steps.tables.frame_layout import flatten_frame, restore_frame
 from comity.steps.tables.pandas_types import convert_to_pandas
 from comity.steps.tables.table_inspection import is_columnar_dict
 
-_ROW: Final = "comity_row_number"
+_ROW_NUMBER_COLUMN: Final = "comity_row_number"
 """A column that tells which rows of a data frame stay. No store gets it."""
 
 
@@ -44,18 +44,18 @@ def can_restrict_type(kind: type, permitted: PermittedOutput) -> bool:
 
 def explain_unrestrictable_type(kind: type, permitted: PermittedOutput) -> str:
     """Why a table of this class cannot be restricted and stay in its class; empty if it can, or is no table."""
-    known = get_table_kind_for_class(kind)
-    if known == RELATION and permitted.obligations:
+    table_kind = get_table_kind_for_class(kind)
+    if table_kind == RELATION and permitted.obligations:
         return (
             "Comity cannot mask values or filter rows in a DuckDB relation, which is tied to its"
             " connection. Return a pandas, Polars, or Arrow table instead."
         )
-    if known is None and hasattr(kind, "to_spark"):
+    if table_kind is None and hasattr(kind, "to_spark"):
         return (
             "Comity cannot remove data from a pandas-on-Spark DataFrame. Return the result of `to_spark()`"
             " instead."
         )
-    if known is None and hasattr(kind, "columns"):
+    if table_kind is None and hasattr(kind, "columns"):
         name = f"{kind.__module__}.{kind.__name__}"
         return (
             f"Comity cannot remove data from {add_indefinite_article(name)}. Return a pandas, Polars, or Arrow table,"
@@ -65,28 +65,32 @@ def explain_unrestrictable_type(kind: type, permitted: PermittedOutput) -> str:
 
 
 def drop_columns_from_dicts(
-    value: Any, permitted: PermittedOutput, names: Sequence[str], beyond: Sequence[str]
+    value: Any, permitted: PermittedOutput, names: Sequence[str], disallowed: Sequence[str]
 ) -> object:
     """A list of dicts, or a dict of lists, without the columns `beyond`, which the policy does not list.
 
     Raises:
         UnwritableError: it is another value, no column would be left, or the permit restricts or has obligations.
     """
-    kind, unlisted = value.__class__, frozenset(beyond)
-    if len(beyond) < len(names) and not is_withholding_data(permitted):
+    kind, unlisted = value.__class__, frozenset(disallowed)
+    if len(disallowed) < len(names) and not is_withholding_data(permitted):
         if is_columnar_dict(value):
             return {name: cells for name, cells in value.items() if name not in unlisted}
         if kind is list and all(type(row) is dict for row in value):
             return [{name: cell for name, cell in row.items() if str(name) not in unlisted} for row in value]
     # The keys of a dict may be values.
-    shown = f" ({', '.join(map(repr, beyond[:NAMED_MAX]))})" if len(beyond) < len(names) else ""
-    why = (
+    names_text = (
+        f" ({', '.join(map(repr, disallowed[:ERROR_COLUMNS_MAX]))})" if len(disallowed) < len(names) else ""
+    )
+    reason = (
         explain_unrestrictable_type(kind, permitted)
         or f"Comity cannot remove data from this {kind.__name__}. Return a table instead."
     )
     raise build_unwritable_error(
         NOT_ENFORCEABLE,
-        f"The output contains columns that its permit does not allow{shown}. {why}" if beyond else why,
+        f"The output contains columns that its permit does not allow{names_text}. {reason}"
+        if disallowed
+        else reason,
     )
 
 
@@ -104,78 +108,82 @@ def load_for_restriction(value: Any, permitted: PermittedOutput) -> tuple[Any, P
         return (value.read_all() if is_batch_reader(value) else value), permitted
     frame, layout = flatten_frame(pd.DataFrame(value))
     frame = frame.reset_index(drop=True)
-    validate_column_names([*frame.columns, _ROW], recorded=False)
+    validate_column_names([*frame.columns, _ROW_NUMBER_COLUMN], for_record=False)
     require_permitted_labels(frame, layout, permitted)
     if not permitted.filter_allowed_columns(frame.columns):
         raise build_unwritable_error(
             "columns_none_permitted", "The permit does not allow any of the table's columns."
         )
-    numbered = replace(permitted, columns=[*permitted.columns, _ROW]) if permitted.columns else permitted
-    return frame.assign(**{_ROW: range(len(frame))}), numbered
+    permit_with_row_number = (
+        replace(permitted, columns=[*permitted.columns, _ROW_NUMBER_COLUMN])
+        if permitted.columns
+        else permitted
+    )
+    return frame.assign(**{_ROW_NUMBER_COLUMN: range(len(frame))}), permit_with_row_number
 
 
-def restore_original_type(value: Any, whole: Any, table: Table, permitted: PermittedOutput) -> Any:
-    """The permitted part of a value, from the result of `as_whole` and the table that is left of it."""
+def restore_original_type(value: Any, loaded_value: Any, table: Table, permitted: PermittedOutput) -> Any:
+    """The permitted part of a value, from the result of `load_for_restriction` and the table that is left of it."""
     if is_duckdb_relation(value):
         return arrange_columns(value, {name: name for name in table.column_names})
     if isinstance(value, pd.DataFrame):
-        frame = _build_permitted_frame(whole, table, permitted)
+        frame = _build_permitted_frame(loaded_value, table, permitted)
         _, layout = flatten_frame(pd.DataFrame(value))
         return _convert_to_same_class(restore_frame(frame, layout), value)
     unchanged = set(table.column_names) - find_replaced_columns(table.column_names, permitted)
-    if isinstance(whole, pa.Table):
-        for field in (whole.schema.field(name) for name in unchanged):
+    if isinstance(loaded_value, pa.Table):
+        for field in (loaded_value.schema.field(name) for name in unchanged):
             if field.type != table.schema.field(field.name).type and "dictionary" not in str(field.type):
                 column = table.column(field.name).cast(field.type)
                 table = table.set_column(table.column_names.index(field.name), field, column)
         return table.to_reader() if is_batch_reader(value) else table
-    kept: Any = convert_to_kind(table, POLARS)
+    restricted: Any = convert_to_kind(table, POLARS)
     polars: Any = importlib.import_module("polars")
     # The type of an Enum lists values, also those of rows that are left out.
-    kinds = {name: whole.schema[name] for name in unchanged}
+    kinds = {name: loaded_value.schema[name] for name in unchanged}
     if _may_withhold_rows(permitted):
         kinds = {name: kind for name, kind in kinds.items() if kind != polars.Enum}
-    kept = kept.cast(kinds)
-    return _convert_to_same_class(kept.lazy() if is_lazy_frame(value) else kept, value)
+    restricted = restricted.cast(kinds)
+    return _convert_to_same_class(restricted.lazy() if is_lazy_frame(value) else restricted, value)
 
 
 def _may_withhold_rows(permitted: PermittedOutput) -> bool:
-    return any(term.code not in REPLACEMENTS for term in permitted.obligations)
+    return any(obligation.code not in REPLACEMENTS for obligation in permitted.obligations)
 
 
 def _build_permitted_frame(frame: Any, table: Table, permitted: PermittedOutput) -> Any:
     """The rows and columns of a frame that the restricted `table` kept. Replaced values come from `table`."""
-    names = [name for name in table.column_names if name != _ROW]
-    kept = frame[names].take(table.column(_ROW).to_numpy()).reset_index(drop=True)
+    names = [name for name in table.column_names if name != _ROW_NUMBER_COLUMN]
+    restricted = frame[names].take(table.column(_ROW_NUMBER_COLUMN).to_numpy()).reset_index(drop=True)
     replaced = find_replaced_columns(list(frame.columns), permitted)
-    hidden = [frame[name].dtype for name in frame.columns if name not in names or name in replaced]
+    hidden_dtypes = [frame[name].dtype for name in frame.columns if name not in names or name in replaced]
     for name in names:
-        kind = kept[name].dtype
+        kind = restricted[name].dtype
         if name in replaced:
-            kept[name] = _build_replaced_series(table, name, kept[name])
+            restricted[name] = _build_replaced_series(table, name, restricted[name])
         elif isinstance(kind, pd.CategoricalDtype):
             # Unused categories could reveal the values of withheld rows, or of a hidden column with the same type.
-            shares_type = (isinstance(other, type(kind)) and other == kind for other in hidden)
+            shares_type = (isinstance(other, type(kind)) and other == kind for other in hidden_dtypes)
             if _may_withhold_rows(permitted) or any(shares_type):
-                kept[name] = kept[name].cat.remove_unused_categories()
+                restricted[name] = restricted[name].cat.remove_unused_categories()
         elif isinstance(kind, pd.ArrowDtype) and pa.types.is_dictionary(kind.pyarrow_dtype):
-            kept[name] = pd.arrays.ArrowExtensionArray(table.column(name))
-    kept.attrs = {}
-    return kept
+            restricted[name] = pd.arrays.ArrowExtensionArray(table.column(name))
+    restricted.attrs = {}
+    return restricted
 
 
-def _build_replaced_series(table: Table, name: str, before: Any) -> Any:
+def _build_replaced_series(table: Table, name: str, original: Any) -> Any:
     """A replaced column. It keeps a type that only pandas has, if its values are still of that type."""
     series = convert_to_pandas(table.select([name]).replace_schema_metadata(None))[name]
-    has_pandas_type = pd.api.types.is_extension_array_dtype(before) and not isinstance(
-        before.dtype, pd.CategoricalDtype
+    has_pandas_type = pd.api.types.is_extension_array_dtype(original) and not isinstance(
+        original.dtype, pd.CategoricalDtype
     )
     with contextlib.suppress(pa.ArrowException, TypeError, ValueError):
         old, new = (
-            str(cells.type).removeprefix("large_") for cells in (pa.array(before[:0]), table.column(name))
+            str(cells.type).removeprefix("large_") for cells in (pa.array(original[:0]), table.column(name))
         )
         if has_pandas_type and old == new:
-            return series.astype(before.dtype)
+            return series.astype(original.dtype)
     return series
 
 
@@ -193,8 +201,8 @@ def _convert_to_same_class(table: Any, value: object) -> Any:
         # The constructor is the project's own code.
         with contextlib.suppress(Exception):
             rebuilt: object = kind(table)
-            lost = {name for name in vars(value) if name[0] != "_"}.difference(vars(rebuilt))
-            if rebuilt.__class__ is kind and not lost:
+            lost_attributes = {name for name in vars(value) if name[0] != "_"}.difference(vars(rebuilt))
+            if rebuilt.__class__ is kind and not lost_attributes:
                 return rebuilt
     raise build_unwritable_error(
         NOT_ENFORCEABLE,
@@ -224,8 +232,8 @@ def arrange_columns(value: Any, sources: Mapping[str, str | None]) -> Any:
     if is_batch_reader(value):
         return arrange_columns(value.read_all(), sources).to_reader()
     if isinstance(value, pa.Table):
-        nothing = pa.nulls(value.num_rows)
-        return pa.table({new: nothing if old is None else value.column(old) for new, old in sources.items()})
+        nulls = pa.nulls(value.num_rows)
+        return pa.table({new: nulls if old is None else value.column(old) for new, old in sources.items()})
     polars: Any = importlib.import_module("polars")
     columns = (
         (polars.lit(None) if old is None else polars.col(old)).alias(new) for new, old in sources.items()

@@ -18,7 +18,7 @@ from typing import Any, Final, cast
 import numpy as np
 
 from comity.node.client import PermittedOutput, WithheldData
-from comity.protocol.decision_inputs.value_obligations import CONDITIONS
+from comity.protocol.decision_inputs.value_obligations import ROW_FILTERS
 from comity.steps.enforcement import original_types
 from comity.steps.enforcement.column_names import (
     find_replaced_columns,
@@ -60,7 +60,7 @@ from comity.steps.tables.duckdb_types import read_type_markers
 from comity.steps.tables.formats import build_unwritable_error
 from comity.steps.tables.frame_layout import flatten_frame, read_layout, with_layout
 from comity.steps.tables.leaves import list_leaf_types, map_leaves
-from comity.steps.tables.pandas_types import TEXTS, decode_dictionary, strip_sensitive_metadata
+from comity.steps.tables.pandas_types import STRING_TYPES, decode_dictionary, strip_sensitive_metadata
 from comity.steps.tables.parquet_batches import ParquetTable, to_batch_reader
 from comity.steps.tables.parquet_types import (
     is_interval,
@@ -70,14 +70,14 @@ from comity.steps.tables.parquet_types import (
 )
 from comity.steps.tables.table_inspection import find_column_names
 
-GROUPS_TOGETHER: Final = 1_048_576
+GROUP_MERGE_THRESHOLD: Final = 1_048_576
 """Groups of single batches that are held at least, before they are added up."""
-VALUES_MAX: Final = 10_000
+REPORTED_VALUES_MAX: Final = 10_000
 """Most values that the report of one obligation names. The report stays in the node's own store."""
 
 
 def restrict_table(
-    value: object, permitted: PermittedOutput, *, keeps_class: bool = False
+    value: object, permitted: PermittedOutput, *, preserve_type: bool = False
 ) -> RestrictedTable:
     """Apply a permit to a table of pandas, polars, Arrow or DuckDB, in batches, or in a Parquet file.
 
@@ -94,7 +94,7 @@ def restrict_table(
     """
     if (blank := restrict_empty_export(value, permitted)) is not None:
         return blank
-    if keeps_class:
+    if preserve_type:
         return _restrict_preserving_type(value, permitted)
     if isinstance(value, ParquetTable):
         value = value.read_all() if isinstance(value.file, bytes) else to_batch_reader(value)
@@ -103,18 +103,18 @@ def restrict_table(
         return _restrict_whole_table(value, permitted)
     first, rest = read_first_batches(source.read(None))
     if rest is None:
-        # The table is below `LARGE_BYTES`, so `first` has all rows. Do not run a query a second time.
-        reads_once = is_lazy_frame(value) or not source.again
+        # The table is below `LARGE_TABLE_BYTES`, so `first` has all rows. Do not run a query a second time.
+        reads_once = is_lazy_frame(value) or not source.is_rereadable
         return _restrict_whole_table(pa.concat_tables(first) if reads_once and first else value, permitted)
     validate_export_columns(first[0].column_names, permitted)
     obligations = resolve_count_obligations(first[0].column_names, permitted)
     masker = BatchMasker(permitted, first[0].column_names, obligations)
-    group_columns = {name for obliged in obligations for name in obliged.columns}
+    group_columns = {name for obligation in obligations for name in obligation.columns}
     columns_to_count = sorted(group_columns | {condition.column for condition in masker.conditions})
     layout = read_layout(first[0].schema)
     has_new_layout = layout is not None and not layout.is_stored
     has_ordered_column = any(map(_is_ordered_dictionary, first[0].schema))
-    if has_ordered_column or has_new_layout or (columns_to_count and not source.again):
+    if has_ordered_column or has_new_layout or (columns_to_count and not source.is_rereadable):
         # Ordered categories and index labels are only known from all rows, and a reader gives its rows once.
         return _restrict_whole_table(pa.concat_tables(chain(first, rest)), permitted)
     if not columns_to_count:
@@ -137,19 +137,19 @@ def _restrict_whole_table(value: object, permitted: PermittedOutput) -> Restrict
     else:
         value = convert_to_arrow(value)
         layout, names = read_layout(cast("Any", value).schema), get_column_names(value)
-    validate_column_names(names, recorded=False)
+    validate_column_names(names, for_record=False)
     validate_export_columns(names, permitted)
     require_permitted_labels(value, layout, permitted)
     if isinstance(value, pd.DataFrame) and (permitted.columns or not permitted.all_columns):
         # Drop withheld columns first. If Arrow cannot write such a column, that is no reason to refuse.
         frame: Any = value
         changes = resolve_column_obligations(names, permitted)
-        wanted = {change.column for change in changes if change.code in CONDITIONS}
-        wanted.update(permitted.filter_allowed_columns(names))
-        wanted.update(
-            name for obliged in resolve_count_obligations(names, permitted) for name in obliged.columns
+        needed_columns = {change.column for change in changes if change.code in ROW_FILTERS}
+        needed_columns.update(permitted.filter_allowed_columns(names))
+        needed_columns.update(
+            name for obligation in resolve_count_obligations(names, permitted) for name in obligation.columns
         )
-        dropped = [name for name in names if name not in wanted]
+        dropped = [name for name in names if name not in needed_columns]
         value = frame.drop(columns=dropped)
     table = with_layout(convert_to_arrow(value), layout)
     obligations = resolve_count_obligations(table.column_names, permitted)
@@ -171,17 +171,25 @@ def _restrict_whole_table(value: object, permitted: PermittedOutput) -> Restrict
 def _restrict_preserving_type(value: object, permitted: PermittedOutput) -> RestrictedTable:
     """Restrict a value and keep its Python class. Without obligations and withheld columns, it is returned as it is."""
     names = (find_column_names(value) if permitted.columns or permitted.has_allowlist else None) or []
-    beyond = sorted(set(names).difference(permitted.filter_allowed_columns(names)), key=names.index)
-    if not beyond and not is_withholding_data(permitted):
+    forbidden_columns = sorted(
+        set(names).difference(permitted.filter_allowed_columns(names)), key=names.index
+    )
+    if not forbidden_columns and not is_withholding_data(permitted):
         return RestrictedTable(None, (), (), value)
     validate_export_columns(names, permitted)
     if not original_types.can_restrict_type(type(value), permitted):
         return RestrictedTable(
-            None, tuple(beyond), (), original_types.drop_columns_from_dicts(value, permitted, names, beyond)
+            None,
+            tuple(forbidden_columns),
+            (),
+            original_types.drop_columns_from_dicts(value, permitted, names, forbidden_columns),
         )
     whole, numbered = original_types.load_for_restriction(value, permitted)
-    kept = _restrict_whole_table(whole, numbered)
-    return replace(kept, value=original_types.restore_original_type(value, whole, kept.table, permitted))
+    restricted_table = _restrict_whole_table(whole, numbered)
+    return replace(
+        restricted_table,
+        value=original_types.restore_original_type(value, whole, restricted_table.table, permitted),
+    )
 
 
 def _is_ordered_dictionary(column: Any) -> bool:
@@ -207,11 +215,13 @@ def _restrict_in_batches(
             ExportPiiScanner(example.column_names, permitted),
         )
         for table in chain([head], rest):
-            kept = groups.filter_rows(table)
-            recount.add_batch(kept)
-            kept, _ = _select_permitted_columns(groups.drop_person_columns(kept), permitted)
-            search.add_batch(kept)
-            yield kept
+            filtered_batch = groups.filter_rows(table)
+            recount.add_batch(filtered_batch)
+            filtered_batch, _ = _select_permitted_columns(
+                groups.drop_person_columns(filtered_batch), permitted
+            )
+            search.add_batch(filtered_batch)
+            yield filtered_batch
         search.require_no_pii()
         recount.select_allowed_groups()
         if recount.withheld:
@@ -271,7 +281,7 @@ def _compact_leaf(array: Any, _: int) -> Any:
 
 
 def count_groups(tables: Iterable[Table], obligations: Sequence[CountObligation]) -> GroupSizeFilter:
-    """The groups of a table that has the columns of the obligations, and those of `with_persons`."""
+    """The groups of a table that has the columns of the obligations, and those of `add_person_id_columns`."""
     groups = GroupSizeFilter(obligations)
     for table in tables:
         groups.add_batch(table)
@@ -289,36 +299,40 @@ class GroupSizeFilter:
     def __init__(self, obligations: Sequence[CountObligation]) -> None:
         self.obligations = obligations
         self.withheld: list[WithheldData] = []
-        self._low: dict[str, WithheldData] = {}
+        self._low_count_reports: dict[str, WithheldData] = {}
         self._counts: list[Table] = []
-        self._counted_max = GROUPS_TOGETHER
-        self._persons = list(map_person_id_columns(obligations).values())
+        self._merge_threshold = GROUP_MERGE_THRESHOLD
+        self._person_columns = list(map_person_id_columns(obligations).values())
         # By column, the values whose rows stay. A column of which all rows stay is missing.
-        self._allowed: dict[str, Any] = {}
+        self._allowed_values: dict[str, Any] = {}
         # By several columns, the combinations of these values whose rows stay.
         self._combinations: dict[tuple[str, ...], Any] = {}
 
     @redact_errors
     def add_batch(self, table: Table) -> None:
         """Count the rows of a batch."""
-        for obliged in self._list_obligations_by_code(MIN_COUNT):
-            low, low_numbers = _find_low_counts(table, obliged)
+        for obligation in self._list_obligations_by_code(MIN_COUNT):
+            low, low_numbers = _find_low_counts(table, obligation)
             if low.any():
-                before = self._low.get(obliged.column, WithheldData(MIN_COUNT, obliged.column, 0, []))
-                names = sorted({*before.values, *low_numbers})[:VALUES_MAX]
+                before = self._low_count_reports.get(
+                    obligation.column, WithheldData(MIN_COUNT, obligation.column, 0, [])
+                )
+                names = sorted({*before.values, *low_numbers})[:REPORTED_VALUES_MAX]
                 rows = before.rows + int(low.sum())
-                self._low[obliged.column] = WithheldData(MIN_COUNT, obliged.column, rows, names)
+                self._low_count_reports[obligation.column] = WithheldData(
+                    MIN_COUNT, obligation.column, rows, names
+                )
                 table = table.filter(pa.array(~low))
         columns = self._grouping_columns
         if not columns:
             return
-        values = [_to_groupable_values(table.column(column)) for column in (*columns, *self._persons)]
+        values = [_to_groupable_values(table.column(column)) for column in (*columns, *self._person_columns)]
         ones = pa.array(np.ones(table.num_rows, dtype="int64"))
         names = list(map(str, range(len(values) + 1)))
         self._counts.append(_sum_counts_by_group(pa.table([*values, ones], names=names)))
-        if sum(counts.num_rows for counts in self._counts) > self._counted_max:
+        if sum(counts.num_rows for counts in self._counts) > self._merge_threshold:
             self._counts = [_sum_counts_by_group(pa.concat_tables(self._counts))]
-            self._counted_max = GROUPS_TOGETHER + 2 * self._counts[0].num_rows
+            self._merge_threshold = GROUP_MERGE_THRESHOLD + 2 * self._counts[0].num_rows
 
     @redact_errors
     def select_allowed_groups(self) -> None:
@@ -327,7 +341,7 @@ class GroupSizeFilter:
         A group needs its minimum of rows or persons, also after other small groups are gone. Rows that lack a grouping
         value never stay.
         """
-        self.withheld = list(self._low.values())
+        self.withheld = list(self._low_count_reports.values())
         if not self._counts:
             return
         table = (
@@ -335,27 +349,32 @@ class GroupSizeFilter:
             if len(self._counts) == 1
             else _sum_counts_by_group(pa.concat_tables(self._counts))
         )
-        table = table.rename_columns([*self._grouping_columns, *self._persons, ""])
-        kept = np.ones(table.num_rows, dtype=bool)
+        table = table.rename_columns([*self._grouping_columns, *self._person_columns, ""])
+        keep_mask = np.ones(table.num_rows, dtype=bool)
         rows = table.column(table.num_columns - 1).to_numpy()
-        self.withheld += _suppress_small_groups(table, self.obligations, kept, rows)
-        if not kept.all():
-            stay = table.filter(pa.array(kept))
-            self._allowed = {column: pc.unique(stay.column(column)) for column in self._grouping_columns}
+        self.withheld += _suppress_small_groups(table, self.obligations, keep_mask, rows)
+        if not keep_mask.all():
+            allowed_rows = table.filter(pa.array(keep_mask))
+            self._allowed_values = {
+                column: pc.unique(allowed_rows.column(column)) for column in self._grouping_columns
+            }
             groupings = (
-                obliged.group_columns for obliged in self.obligations if obliged.further and stay.num_rows
+                obligation.group_columns
+                for obligation in self.obligations
+                if obligation.extra_columns and allowed_rows.num_rows
             )
             self._combinations = {
-                columns: pc.unique(self._build_combination_keys(stay, columns)) for columns in groupings
+                columns: pc.unique(self._build_combination_keys(allowed_rows, columns))
+                for columns in groupings
             }
 
     @redact_errors
     def filter_rows(self, table: Table) -> Table:
         """The rows of a batch that may stay."""
-        for obliged in self._list_obligations_by_code(MIN_COUNT):
-            low, _ = _find_low_counts(table, obliged)
+        for obligation in self._list_obligations_by_code(MIN_COUNT):
+            low, _ = _find_low_counts(table, obligation)
             table = table.filter(pa.array(~low)) if low.any() else table
-        for column, values in self._allowed.items():
+        for column, values in self._allowed_values.items():
             table = table.filter(pc.is_in(_to_groupable_values(table.column(column)), value_set=values))
         for columns, values in self._combinations.items():
             table = table.filter(pc.is_in(self._build_combination_keys(table, columns), value_set=values))
@@ -363,27 +382,28 @@ class GroupSizeFilter:
 
     def _build_combination_keys(self, table: Table, columns: Sequence[str]) -> Any:
         """A text for each row's values in some columns, from their places among the values that stay."""
-        places = (
-            pc.index_in(_to_groupable_values(table.column(name)), self._allowed[name]) for name in columns
+        indexes = (
+            pc.index_in(_to_groupable_values(table.column(name)), self._allowed_values[name])
+            for name in columns
         )
-        return pc.binary_join_element_wise(*(place.cast(pa.string()) for place in places), " ")
+        return pc.binary_join_element_wise(*(index.cast(pa.string()) for index in indexes), " ")
 
     def drop_person_columns(self, table: Table) -> Table:
-        """A batch without the columns of `with_persons`."""
-        return table.drop_columns(self._persons) if self._persons else table
+        """A batch without the columns of `add_person_id_columns`."""
+        return table.drop_columns(self._person_columns) if self._person_columns else table
 
     @property
     def _grouping_columns(self) -> list[str]:
         return sorted(
             {
                 name
-                for obliged in self._list_obligations_by_code(MIN_GROUP_ROWS)
-                for name in obliged.group_columns
+                for obligation in self._list_obligations_by_code(MIN_GROUP_ROWS)
+                for name in obligation.group_columns
             }
         )
 
     def _list_obligations_by_code(self, code: str) -> list[CountObligation]:
-        return [obliged for obliged in self.obligations if obliged.code == code]
+        return [obligation for obligation in self.obligations if obligation.code == code]
 
 
 def _sum_counts_by_group(table: Table) -> Table:
@@ -398,15 +418,15 @@ def _sum_counts_by_group(table: Table) -> Table:
     return sums.select([*keys, f"{rows}_sum"]).rename_columns([*keys, rows])
 
 
-def _find_low_counts(table: Table, obliged: CountObligation) -> tuple[Any, list[str]]:
+def _find_low_counts(table: Table, obligation: CountObligation) -> tuple[Any, list[str]]:
     """A mask of the rows whose number is too low, and these numbers. A missing number is no proof that it is enough."""
-    numbers = cast_to_floats(table.column(obliged.column), obliged.column)
-    low = ~(numbers >= obliged.least)
-    return low, sorted({_format_value(value) for value in numbers[low].tolist()})[:VALUES_MAX]
+    numbers = cast_to_floats(table.column(obligation.column), obligation.column)
+    low = ~(numbers >= obligation.minimum)
+    return low, sorted({_format_value(value) for value in numbers[low].tolist()})[:REPORTED_VALUES_MAX]
 
 
 def _suppress_small_groups(
-    table: Table, obligations: Sequence[CountObligation], kept: Any, rows: Any
+    table: Table, obligations: Sequence[CountObligation], keep_mask: Any, rows: Any
 ) -> list[WithheldData]:
     """Clear the rows of small groups in a mask, and report them.
 
@@ -414,30 +434,32 @@ def _suppress_small_groups(
     A removal may make another group too small, so passes repeat. If `PASSES_MAX` do not suffice, the table is refused.
     `rows` says how many rows each row of the table stands for.
     """
-    minimums = [obliged for obliged in obligations if obliged.code == MIN_GROUP_ROWS]
-    groups = {obliged.group_columns: _encode_groups(table, obliged.group_columns) for obliged in minimums}
+    minimums = [obligation for obligation in obligations if obligation.code == MIN_GROUP_ROWS]
+    groups = {
+        obligation.group_columns: _encode_groups(table, obligation.group_columns) for obligation in minimums
+    }
     persons = {
         name: _encode_values(table.column(ids))[0] for name, ids in map_person_id_columns(minimums).items()
     }
-    withheld: dict[tuple[str, ...], Any] = {columns: np.zeros_like(kept) for columns in groups}
+    withheld: dict[tuple[str, ...], Any] = {columns: np.zeros_like(keep_mask) for columns in groups}
     for _ in range(PASSES_MAX):
-        before = int(kept.sum())
-        for obliged in minimums:
-            codes, values = groups[obliged.group_columns]
-            countable = kept & (codes >= 0)
-            if obliged.distinct:
-                countable &= persons[obliged.distinct] >= 0
+        before = int(keep_mask.sum())
+        for obligation in minimums:
+            codes, values = groups[obligation.group_columns]
+            countable = keep_mask & (codes >= 0)
+            if obligation.person_column:
+                countable &= persons[obligation.person_column] >= 0
                 # Each pair of a group and a person becomes one number, so that a person counts once in a group.
                 pairs = pc.unique(
-                    pa.array(codes[countable] * len(kept) + persons[obliged.distinct][countable])
+                    pa.array(codes[countable] * len(keep_mask) + persons[obligation.person_column][countable])
                 ).to_numpy()
-                counts = np.bincount(pairs // (len(kept) or 1), minlength=len(values) or 1)
+                counts = np.bincount(pairs // (len(keep_mask) or 1), minlength=len(values) or 1)
             else:
                 counts = np.bincount(codes[countable], weights=rows[countable], minlength=len(values) or 1)
-            small = kept & ((codes < 0) | (counts[np.maximum(codes, 0)] < obliged.least))
-            withheld[obliged.group_columns] |= small
-            kept &= ~small
-        if int(kept.sum()) == before:
+            small = keep_mask & ((codes < 0) | (counts[np.maximum(codes, 0)] < obligation.minimum))
+            withheld[obligation.group_columns] |= small
+            keep_mask &= ~small
+        if int(keep_mask.sum()) == before:
             break
     else:
         raise build_too_many_passes_error()
@@ -508,7 +530,7 @@ def _to_groupable_values(column: Any) -> Any:
 
 def _list_group_labels(codes: Any, values: list[str]) -> list[str]:
     names: set[str] = {values[code] if code >= 0 else "null" for code in codes.tolist()}
-    return sorted(names)[:VALUES_MAX]
+    return sorted(names)[:REPORTED_VALUES_MAX]
 
 
 def _format_value(value: object) -> str:
@@ -580,7 +602,7 @@ def _iter_columns_with_json_keys(table: Table, withheld: Sequence[str]) -> Itera
         return
     field = rf'(?is)^\s*[\[{{].*"({"|".join(map(re.escape, withheld))})"\s*:\s*[^n\s]'
     for name in table.column_names:
-        if table.column(name).type not in TEXTS:
+        if table.column(name).type not in STRING_TYPES:
             continue
         if pc.any(pc.match_substring_regex(table.column(name).cast(pa.large_string()), field)).as_py():
             yield name

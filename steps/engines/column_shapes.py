@@ -9,14 +9,14 @@ from typing import Any, Final
 from comity.node.client.column_schemas import SHAPE_ROWS, ColumnShape, ShapeType
 from comity.steps.engines.engine_base import Engine, TypeFamily
 
-_AS_TEXTS: Final[dict[TypeFamily, ShapeType]] = {
+_FAMILIES_READ_AS_TEXT: Final[dict[TypeFamily, ShapeType]] = {
     "text": "text",
     "time": "time",
     "zoned": "time",
     "nested": "nested",
 }
 """These families travel as texts. Drivers fail on some of their values, such as an infinite date."""
-_NUMBERS: Final[dict[TypeFamily, ShapeType]] = {"whole": "whole", "fraction": "fraction"}
+_NUMERIC_FAMILIES: Final[dict[TypeFamily, ShapeType]] = {"whole": "whole", "fraction": "fraction"}
 
 
 def profile_query_columns(engine: Engine, rows: str, names: Sequence[str]) -> list[ColumnShape]:
@@ -27,27 +27,29 @@ def profile_query_columns(engine: Engine, rows: str, names: Sequence[str]) -> li
     """
     if not names:
         return []
-    with engine.translate_errors("Cannot sample the rows", hides=True):
+    with engine.translate_errors("Cannot sample the rows", hide_values=True):
         types = engine.get_column_types(rows)
-        kinds: list[TypeFamily] = [engine.get_type_family(types[name]) for name in names]
+        families: list[TypeFamily] = [engine.get_type_family(types[name]) for name in names]
         values = (f"comity_rows.{engine.quote_identifier(name)}" for name in names)
-        listed = ", ".join(
-            f"{engine.cast(value, 'text') if kind in _AS_TEXTS else value} as c{place}"
-            for place, (value, kind) in enumerate(zip(values, kinds, strict=True))
+        select_list = ", ".join(
+            f"{engine.cast(value, 'text') if family in _FAMILIES_READ_AS_TEXT else value} as c{index}"
+            for index, (value, family) in enumerate(zip(values, families, strict=True))
         )
-        records = engine.run(f"select {listed} from {rows} comity_rows limit {SHAPE_ROWS}")
+        records = engine.run(f"select {select_list} from {rows} comity_rows limit {SHAPE_ROWS}")
     return [
-        _profile_column(name, [record[place] for record in records], kinds[place])
-        for place, name in enumerate(names)
+        _profile_column(name, [record[index] for record in records], families[index])
+        for index, name in enumerate(names)
     ]
 
 
-def _profile_column(name: str, cells: list[Any], kind: TypeFamily) -> ColumnShape:
+def _profile_column(name: str, cells: list[Any], family: TypeFamily) -> ColumnShape:
     from comity.steps.tables.arrow import pa
     from comity.steps.tables.column_shapes import compute_shape
 
-    known = _AS_TEXTS.get(kind) or _NUMBERS.get(kind)
+    shape_type = _FAMILIES_READ_AS_TEXT.get(family) or _NUMERIC_FAMILIES.get(family)
     with suppress(Exception):
-        return compute_shape(name, pa.array(cells, pa.string() if kind in _AS_TEXTS else None), known)
+        return compute_shape(
+            name, pa.array(cells, pa.string() if family in _FAMILIES_READ_AS_TEXT else None), shape_type
+        )
     texts = [str(cell) for cell in cells if cell is not None]
     return ColumnShape(name, "other", len(texts), len(set(texts)))

@@ -19,17 +19,24 @@ from comity.protocol.serialization.name_escaping import add_indefinite_article, 
 from comity.steps.enforcement.column_names import match_known_names
 from comity.steps.engines import adapters
 from comity.steps.engines.engine_base import Engine, EngineFailedError, EngineUnavailableError, TypeFamily
-from comity.steps.engines.table import ASSET_NAME, Table, TableName
+from comity.steps.engines.table import ASSET_NAME_PLACEHOLDER, Table, TableName
 from comity.steps.tables.formats import build_unwritable_error
 
 PartitionFilter: TypeAlias = Mapping[str, str | tuple[datetime, datetime]]
 """The rows of one partition: by column, its key or its window of time. Without an entry, these are all rows."""
 
-_LEADS: Final = ("spark_session", "get_connection", "get_engine", "get_client", "connect", "connection")
+_CONNECTION_ATTRIBUTES: Final = (
+    "spark_session",
+    "get_connection",
+    "get_engine",
+    "get_client",
+    "connect",
+    "connection",
+)
 """The attributes by which resources lead to their connection."""
-_STEPS_MAX: Final = 12
+_UNWRAP_STEPS_MAX: Final = 12
 """Most steps from a resource to its connection. An object that returns itself ends here."""
-_REASONS: Final = re.compile(
+_SAFE_ERROR_PHRASES: Final = re.compile(
     r"refused|timed? ?out|authentication failed|does not exist|no such file|permission denied|could not set lock"
     r"|different configuration|too many|host name|certificate|environment variable|missing required config",
     re.IGNORECASE,
@@ -40,7 +47,7 @@ _MISCONFIGURED: Final = re.compile(
     r"|permission denied|certificate|environment variable|missing required config"
 )
 """The classes and `_REASONS` of a connection that no retry opens."""
-_PERIODS: Final = {"%Y-%m-%d": 1, "%Y-%m": 31, "%Y": 366}
+_PERIOD_FORMATS: Final = {"%Y-%m-%d": 1, "%Y-%m": 31, "%Y": 366}
 """The forms of the keys of a day, a month and a year, each with the days that reach into the next period."""
 
 
@@ -53,9 +60,9 @@ class ConnectedTable:
     table: Table
     log: logging.Logger = field(default_factory=lambda: logging.getLogger("comity"))
 
-    def warn(self, *sentences: str) -> None:
-        for sentence in sentences:
-            self.log.warning("Comity: %s", sentence)
+    def warn(self, *messages: str) -> None:
+        for message in messages:
+            self.log.warning("Comity: %s", message)
 
     def __str__(self) -> str:
         return f"the table {self.sql}"
@@ -70,49 +77,54 @@ class ConnectedTable:
             name = self.engine.find_table(self.name)
             return self.engine.get_dataset(name) if name is not None else None
 
-    def has_partition_rows(self, belongs: PartitionFilter) -> bool:
+    def has_partition_rows(self, partition_filter: PartitionFilter) -> bool:
         """Whether the table is known to have rows of one partition."""
         with self.engine.open_read_transaction(f"Cannot read {self}"):
-            if not belongs or self.engine.find_table(self.name) is None:
+            if not partition_filter or self.engine.find_table(self.name) is None:
                 return False
-            return self.engine.has_rows(self.build_partition_subquery(belongs))
+            return self.engine.has_rows(self.build_partition_subquery(partition_filter))
 
     def find_matching_assets(
         self, names: Collection[TableName], tables: Mapping[str, Table]
     ) -> dict[str, TableName]:
         """The assets whose tables have one of these whole names in this engine, each with that name."""
-        engine, last = self.engine, {name[-1].casefold() for name in names}
-        meant = {
+        engine, table_names = self.engine, {name[-1].casefold() for name in names}
+        declared_names = {
             asset: table.split_name(engine.resolve_unquoted_name, asset) for asset, table in tables.items()
         }
         with engine.open_read_transaction("Cannot look up the assets' tables"):
-            whole = {
-                asset: engine.find_table(name) for asset, name in meant.items() if name[-1].casefold() in last
+            full_names = {
+                asset: engine.find_table(name)
+                for asset, name in declared_names.items()
+                if name[-1].casefold() in table_names
             }
-        return {asset: name for asset, name in whole.items() if name is not None and name in names}
+        return {asset: name for asset, name in full_names.items() if name is not None and name in names}
 
-    def build_partition_subquery(self, belongs: PartitionFilter, within: str = "") -> str:
+    def build_partition_subquery(self, partition_filter: PartitionFilter, within: str = "") -> str:
         """The rows of one partition, in the table or in other rows with its columns."""
         rows = within or self.sql
         return (
-            f"(select * from {rows} comity_rows where {self.build_partition_condition(belongs, rows)})"
-            if belongs
+            f"(select * from {rows} comity_rows where {self.build_partition_condition(partition_filter, rows)})"
+            if partition_filter
             else rows
         )
 
-    def build_other_rows_subquery(self, parts: Iterable[PartitionFilter], rows: str) -> str:
+    def build_other_rows_subquery(self, partition_filters: Iterable[PartitionFilter], rows: str) -> str:
         """Those of some rows that belong to none of these partitions."""
-        inside = " or ".join(f"({self.build_partition_condition(belongs, rows)})" for belongs in parts)
+        inside = " or ".join(
+            f"({self.build_partition_condition(partition_filter, rows)})"
+            for partition_filter in partition_filters
+        )
         return f"(select * from {rows} comity_rows where case when {inside} then 0 else 1 end = 1)"
 
-    def build_partition_condition(self, belongs: PartitionFilter, rows: str) -> str:
+    def build_partition_condition(self, partition_filter: PartitionFilter, rows: str) -> str:
         """The condition that a row is of one partition. A local time counts in the zone of the partitions.
 
         Raises:
             UnwritableError: the rows lack the column.
         """
-        engine, types, tests = self.engine, self.engine.get_column_types(rows), list[str]()
-        for declared, key in belongs.items():
+        engine, types, conditions = self.engine, self.engine.get_column_types(rows), list[str]()
+        for declared, key in partition_filter.items():
             (name,) = match_known_names([declared], list(types), engine.fold_case)
             if name not in types:
                 problem = (
@@ -120,29 +132,30 @@ class ConnectedTable:
                     " permit."
                 )
                 raise build_unwritable_error("partitions_not_mapped", problem)
-            column, kind = engine.quote_identifier(name), engine.get_type_family(types[name])
-            wanted = (
-                parse_partition_period(key) if isinstance(key, str) and kind in ("time", "zoned") else key
+            column, family = engine.quote_identifier(name), engine.get_type_family(types[name])
+            value_or_period = (
+                parse_partition_period(key) if isinstance(key, str) and family in ("time", "zoned") else key
             )
-            if isinstance(wanted, str):
-                text = column if kind == "text" else engine.cast(column, "text")
-                tests.append(f"{text} = {engine.quote_literal(wanted)}")
+            if isinstance(value_or_period, str):
+                text = column if family == "text" else engine.cast(column, "text")
+                conditions.append(f"{text} = {engine.quote_literal(value_or_period)}")
                 continue
-            to: TypeFamily = "zoned" if kind == "zoned" else "time"
+            time_family: TypeFamily = "zoned" if family == "zoned" else "time"
             times = [
-                edge.astimezone(UTC) if kind == "zoned" else edge.replace(tzinfo=None) for edge in wanted
+                edge.astimezone(UTC) if family == "zoned" else edge.replace(tzinfo=None)
+                for edge in value_or_period
             ]
-            start, end = (engine.cast(f"'{edge.isoformat(' ')}'", to) for edge in times)
-            time = column if kind in ("time", "zoned") else engine.cast(column, to)
-            tests.append(f"{time} >= {start} and {time} < {end}")
-        return " and ".join(tests)
+            start, end = (engine.cast(f"'{edge.isoformat(' ')}'", time_family) for edge in times)
+            time = column if family in ("time", "zoned") else engine.cast(column, time_family)
+            conditions.append(f"{time} >= {start} and {time} < {end}")
+        return " and ".join(conditions)
 
 
 def parse_partition_period(key: str) -> str | tuple[datetime, datetime]:
     """The window of time, in UTC, that the key of a day, a month or a year means. Any other key stays a text."""
-    for form, days in _PERIODS.items():
+    for date_format, days in _PERIOD_FORMATS.items():
         with suppress(ValueError, OverflowError):
-            start = datetime.strptime(key, form).replace(tzinfo=UTC)
+            start = datetime.strptime(key, date_format).replace(tzinfo=UTC)
             end = start + timedelta(days)
             return start, end if days == 1 else end.replace(day=1)
     return key
@@ -157,7 +170,7 @@ def open_table(table: Table, asset: str) -> Generator[ConnectedTable]:
         EngineFailedError: the engine cannot be reached.
     """
     with connect_engine(
-        table.connection, str(table).replace(ASSET_NAME, split_asset_name(asset)[-1])
+        table.connection, str(table).replace(ASSET_NAME_PLACEHOLDER, split_asset_name(asset)[-1])
     ) as engine:
         yield ConnectedTable(engine, table.split_name(engine.resolve_unquoted_name, asset), table)
 
@@ -172,10 +185,12 @@ def connect_engine(connection: object, what: str) -> Generator[Engine]:
         except ComityError:
             raise
         except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
-            reasons = ", ".join(dict.fromkeys([type(exc).__name__, *_REASONS.findall(str(exc).lower())]))
+            reasons = ", ".join(
+                dict.fromkeys([type(exc).__name__, *_SAFE_ERROR_PHRASES.findall(str(exc).lower())])
+            )
         if engine is None:
-            kind = EngineFailedError if _MISCONFIGURED.search(reasons) else EngineUnavailableError
-            raise kind(
+            error_class = EngineFailedError if _MISCONFIGURED.search(reasons) else EngineUnavailableError
+            raise error_class(
                 f"Cannot open the connection for {what} ({reasons}). The driver's error message is hidden,"
                 " because it may contain a password. To see it, open the connection manually."
             )
@@ -195,7 +210,7 @@ def _resolve_engine(source: Any, what: str, stack: ExitStack) -> Engine:
             f"The connection for {what} refers to the resource {source!r}, but resources are available only"
             " in Dagster. Pass a connection instead."
         )
-    for _ in range(_STEPS_MAX):
+    for _ in range(_UNWRAP_STEPS_MAX):
         if hasattr(source, "raw_connection"):
             source = stack.enter_context(closing(source.raw_connection())).driver_connection
         elif hasattr(source, "driver_connection"):
@@ -204,8 +219,8 @@ def _resolve_engine(source: Any, what: str, stack: ExitStack) -> Engine:
             (engine for engine in list_engine_classes() if engine.accepts_connection(source)), None
         ):
             return adapter(source)
-        elif lead := next((name for name in _LEADS if hasattr(source, name)), None):
-            source = getattr(source, lead)
+        elif attribute := next((name for name in _CONNECTION_ATTRIBUTES if hasattr(source, name)), None):
+            source = getattr(source, attribute)
         elif isinstance(source, AbstractContextManager):
             source = stack.enter_context(cast("AbstractContextManager[object]", source))
         elif callable(source):

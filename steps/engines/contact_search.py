@@ -6,13 +6,13 @@ from collections.abc import Collection, Sequence
 
 from comity.node.client.column_schemas import ContactKind
 from comity.steps.engines.engine_base import Engine
-from comity.steps.tables.contact_patterns import ANY_CANDIDATE
+from comity.steps.tables.contact_patterns import ANY_CANDIDATE_PATTERN
 
 
 def scan_rows_for_pii(
     engine: Engine, rows: str, names: Sequence[str], harmless: Collection[str] = ()
 ) -> dict[str, dict[ContactKind, int]] | None:
-    """The findings of `ContactSearch` for each column that has some; None if the adapter cannot search.
+    """The findings of `PiiScanner` for each column that has some; None if the adapter cannot search.
 
     Args:
         names: columns of the rows, as the engine spells them.
@@ -22,7 +22,7 @@ def scan_rows_for_pii(
     """
     if not engine.can_search:
         return None
-    with engine.translate_errors("The PII scan failed", hides=True):
+    with engine.translate_errors("The PII scan failed", hide_values=True):
         types = engine.get_column_types(rows)
         texts = {
             name: engine.build_text_extraction_sql(
@@ -44,11 +44,11 @@ def scan_rows_for_pii(
 
 def _build_candidate_query(engine: Engine, rows: str, texts: Sequence[str]) -> str:
     """A query with a column for each text. Cells that are no candidates are null, and stay in the engine."""
-    conditions = [engine.build_regex_match_sql(text, ANY_CANDIDATE) for text in texts]
+    conditions = [engine.build_regex_match_sql(text, ANY_CANDIDATE_PATTERN) for text in texts]
     if len(texts) > 1:
         texts = [
             f"case when {condition} then {text} end"
             for condition, text in zip(conditions, texts, strict=True)
         ]
-    listed = ", ".join(f"{text} as c{place}" for place, text in enumerate(texts))
-    return f"select {listed} from {rows} comity_rows where {' or '.join(conditions)}"
+    select_list = ", ".join(f"{text} as c{index}" for index, text in enumerate(texts))
+    return f"select {select_list} from {rows} comity_rows where {' or '.join(conditions)}"

@@ -22,7 +22,7 @@ from comity.protocol.serialization.encoding import pack
 from comity.steps.enforcement.checking import RowOrigin, TableToCheck
 from comity.steps.enforcement.column_names import match_known_names
 from comity.steps.enforcement.export_checks import ContactFindings, get_columns_to_scan, get_harmless_values
-from comity.steps.enforcement.nested_fields import NESTED, find_unrestrictable_columns
+from comity.steps.enforcement.nested_fields import NESTED_SEPARATOR, find_unrestrictable_columns
 from comity.steps.enforcement.obligations import CountObligation, build_invalid_column_error
 from comity.steps.engines.connections import ConnectedTable, PartitionFilter
 from comity.steps.engines.contact_search import scan_rows_for_pii
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from comity.node.data_subjects.subject_index import SubjectSet
     from comity.steps.tables.arrow import Table
 
-_PARENT: Final = "_dlt_parent_id"
+_DLT_PARENT_COLUMN: Final = "_dlt_parent_id"
 """The column by which dlt ties the rows of a child table to their parents."""
 
 
@@ -59,7 +59,7 @@ class EngineRows(TableToCheck):
         )
 
     def list_columns_to_clear(self, permitted: PermittedOutput) -> list[str]:
-        """The columns that have to lose their values before `require_within` passes."""
+        """The columns that have to lose their values before `require_within_permit` passes."""
         allowed = self.get_allowed_columns(permitted)
         withheld = self.list_non_empty_columns([name for name in self.names if name not in allowed])
         return [
@@ -69,7 +69,7 @@ class EngineRows(TableToCheck):
         ]
 
     def scan_for_pii(self, permitted: PermittedOutput) -> ContactFindings:
-        """As `Result.findings`, in SQL. Nothing is found if the adapter cannot search."""
+        """As `TableToCheck.scan_for_pii`, in SQL. Nothing is found if the adapter cannot search."""
         names = get_columns_to_scan(self.get_allowed_columns(permitted), permitted)
         return (
             (scan_rows_for_pii(self.engine, self.source, names, get_harmless_values(permitted)) or {})
@@ -78,42 +78,43 @@ class EngineRows(TableToCheck):
         )
 
     def require_columns_absent(self, names: Sequence[str]) -> None:
-        if filled := self.list_non_empty_columns(sorted(names)):
-            why = f"{self.what} contains values in column {filled[0]!r}, which the permit withholds."
-            raise build_unwritable_error("staged_column_not_permitted", why, column=filled[0])
-        if names and (labelled := self.engine.get_enum_replacement_types(self.source).keys() & names):
-            name = min(labelled)
-            why = (
+        if non_empty := self.list_non_empty_columns(sorted(names)):
+            message = f"{self.what} contains values in column {non_empty[0]!r}, which the permit withholds."
+            raise build_unwritable_error("staged_column_not_permitted", message, column=non_empty[0])
+        if names and (enum_columns := self.engine.get_enum_replacement_types(self.source).keys() & names):
+            name = min(enum_columns)
+            message = (
                 f"The permit withholds column {name!r}, but the column's type in the table enumerates its"
                 " values."
             )
             raise build_unwritable_error(
-                "staged_column_not_permitted", f"{why} Change the column's type to text.", column=name
+                "staged_column_not_permitted", f"{message} Change the column's type to text.", column=name
             )
 
-    def satisfies_obligation(self, change: ColumnObligation, values: PermitValues) -> bool:
-        engine, kind = self.engine, self.types[change.column]
-        if change.code == FIXED and not change.how:
-            return not self.list_non_empty_columns([change.column])
-        if change.code == PSEUDONYM and engine.get_type_family(kind) == "text":
+    def satisfies_obligation(self, column_obligation: ColumnObligation, values: PermitValues) -> bool:
+        engine, type_name = self.engine, self.types[column_obligation.column]
+        if column_obligation.code == FIXED and not column_obligation.option:
+            return not self.list_non_empty_columns([column_obligation.column])
+        if column_obligation.code == PSEUDONYM and engine.get_type_family(type_name) == "text":
             others = (
                 "sum(case when not"
-                f" ({engine.build_pseudonym_test_sql(engine.quote_identifier(change.column))}) then 1 else 0 end)"
+                f" ({engine.build_pseudonym_test_sql(engine.quote_identifier(column_obligation.column))})"
+                " then 1 else 0 end)"
             )
             return not engine.compute_aggregates(self.source, [others])[0]
-        if engine.build_empty_array(self.source, change.column) is None:
-            raise build_invalid_column_error(change, f"its type is {kind}")
-        return super().satisfies_obligation(change, values)
+        if engine.build_empty_array(self.source, column_obligation.column) is None:
+            raise build_invalid_column_error(column_obligation, f"its type is {type_name}")
+        return super().satisfies_obligation(column_obligation, values)
 
-    def count_rows_below_minimum(self, obliged: CountObligation) -> int:
-        rows = add_person_id_column(self.engine, self.source, self.types, obliged)
-        return count_rows_below_minimum(self.engine, rows, self.types, [obliged])
+    def count_rows_below_minimum(self, obligation: CountObligation) -> int:
+        rows = add_person_id_column(self.engine, self.source, self.types, obligation)
+        return count_rows_below_minimum(self.engine, rows, self.types, [obligation])
 
     def collect_subjects(self, column: str) -> SubjectSet:
         """Raises: UnwritableError: the column is missing, or its values name nobody."""
         from comity.steps.tables.subjects import collect_subjects
 
-        (name,) = match_known_names([column], self.names, self.folded)
+        (name,) = match_known_names([column], self.names, self.fold_name)
         return replace(collect_subjects(name, self.names, self.iter_batches), column=column)
 
     def _iter_distinct_values(self, names: Sequence[str]) -> Iterator[Table]:
@@ -128,17 +129,17 @@ def find_child_tables(engine: Engine, name: TableName) -> dict[str, str]:
 
     A name alone does not make a child: readers have to find the same tables, whatever else has appeared in the schema.
     """
-    begins = name[-1] + NESTED
+    prefix = name[-1] + NESTED_SEPARATOR
     paths = sorted(
-        table.removeprefix(begins) for table in engine.list_sibling_tables(name) if table.startswith(begins)
+        table.removeprefix(prefix) for table in engine.list_sibling_tables(name) if table.startswith(prefix)
     )
-    tables = {path: engine.quote_table_name((*name[:-1], begins + path)) for path in paths}
+    tables = {path: engine.quote_table_name((*name[:-1], prefix + path)) for path in paths}
     roots = tuple(
-        path + NESTED
+        path + NESTED_SEPARATOR
         for path in paths
-        if _PARENT not in map(str.lower, engine.get_column_types(tables[path]))
+        if _DLT_PARENT_COLUMN not in map(str.lower, engine.get_column_types(tables[path]))
     )
-    return {path: table for path, table in tables.items() if not (path + NESTED).startswith(roots)}
+    return {path: table for path, table in tables.items() if not (path + NESTED_SEPARATOR).startswith(roots)}
 
 
 def measure_rows(
@@ -146,7 +147,7 @@ def measure_rows(
     rows: str,
     *,
     is_applied: bool,
-    hashes: bool = True,
+    should_hash: bool = True,
     children: Mapping[str, str] | None = None,
 ) -> MeasuredVersion:
     """The digest, the number of rows and the columns of some rows. The digest also covers their child tables.
@@ -159,7 +160,7 @@ def measure_rows(
         build_engine_media_type(engine.dialect, is_applied=is_applied),
         engine.get_column_types(rows),
     )
-    if not (hashes and engine.can_restrict):
+    if not (should_hash and engine.can_restrict):
         return replace(UNBOUND, media_type=media_type, rows=engine.count_rows(rows), columns=tuple(types))
     tables = {"": (rows, types)} | {
         path: (child, engine.get_column_types(child)) for path, child in (children or {}).items()
@@ -176,7 +177,7 @@ def measure_rows(
 
 
 def measure_partition_as(
-    target: ConnectedTable, belongs: PartitionFilter, media_type: str
+    target: ConnectedTable, partition_filter: PartitionFilter, media_type: str
 ) -> MeasuredVersion:
     """The content of one partition, in the way of the record that it is compared with. Call it in a transaction.
 
@@ -186,21 +187,21 @@ def measure_partition_as(
     engine = target.engine
     if (name := engine.find_table(target.name)) is None:
         raise FileMissingError(f"Cannot find {target}.")
-    rows = target.build_partition_subquery(belongs)
+    rows = target.build_partition_subquery(partition_filter)
     if not is_engine_table(media_type):
         # An IO manager has stored a data frame there, or dbt has built a small model.
         from comity.steps.storage.content_digest import compute_content_digest
 
         return compute_content_digest(engine.load_rows(rows))
     is_checked = is_written_externally(media_type)
-    children = find_child_tables(engine, name) if is_checked and not belongs else {}
+    children = find_child_tables(engine, name) if is_checked and not partition_filter else {}
     return measure_rows(engine, rows, is_applied=not is_checked, children=children)
 
 
 def measure_for_verification(
-    target: ConnectedTable, belongs: PartitionFilter, media_type: str
+    target: ConnectedTable, partition_filter: PartitionFilter, media_type: str
 ) -> MeasuredVersion:
-    """As `content_as`, for a reader. If the record names no content, there is no media type, and nothing is read.
+    """As `measure_partition_as`, for a reader. If the record names no content, there is no media type, and nothing is read.
 
     Raises:
         FileError: there is no such table, or the engine fails.
@@ -208,14 +209,14 @@ def measure_for_verification(
     if not media_type:
         return UNBOUND
     with target.engine.open_read_transaction(f"Cannot read {target}"):
-        return measure_partition_as(target, belongs, media_type)
+        return measure_partition_as(target, partition_filter, media_type)
 
 
 def require_digest_setting_allowed(target: ConnectedTable, permitted: PermittedOutput) -> None:
     """Check that policy allows a table that is to go without a digest. Raises: UnwritableError: it does not."""
     if not target.table.digest and not permitted.unbound:
-        why = (
+        message = (
             f"digest=False is set for {target}, which the policy must allow explicitly. Set `unbound = true`"
             " in the asset's policy entry."
         )
-        raise build_unwritable_error("output_not_bound", why, asset=permitted.asset)
+        raise build_unwritable_error("output_not_bound", message, asset=permitted.asset)

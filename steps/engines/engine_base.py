@@ -24,14 +24,14 @@ TypeFamily: TypeAlias = Literal["text", "whole", "fraction", "time", "zoned", "n
 ColumnFunction: TypeAlias = Callable[[Any], Any]
 """Gives an array of Arrow for an array of values, with one result for each value. It may hold a key."""
 
-PSEUDONYM_FORM: Final = "^(p_[0-9a-f]{32})?$"
+PSEUDONYM_PATTERN: Final = "^(p_[0-9a-f]{32})?$"
 ERROR_CHARS: Final = 500
 """Most characters of an engine's own error that a message repeats."""
 BATCH_ROWS: Final = 50_000
 """Rows or distinct values that are in Python at a time."""
 IS_VIEW: Final = "it is a view"
 HAS_ROW_SECURITY: Final = "it has row-level security"
-"""Prefixes of `Engine.obstacle` for tables that can hide rows. Adapters must use them, because checks rely on them."""
+"""Prefixes of `Engine.find_replace_blocker` for tables that can hide rows. Adapters must use them, because checks rely on them."""
 _TRANSIENT_STATES: Final = (
     "08",
     "25P03",
@@ -47,12 +47,12 @@ _TRANSIENT_STATES: Final = (
     "XX",
 )
 """SQLSTATEs about connections, conflicts, resources, locks, timeouts, replaced files, and the engine's own faults."""
-_MISTAKES: Final = frozenset(
+_PERMANENT_ERROR_CLASSES: Final = frozenset(
     {"ProgrammingError", "IntegrityError", "DataError", "NotSupportedError"}
     | {"PermissionException", "DependencyException", "AnalysisException", "PythonException"}
 )
 """The classes of errors that the same statement would raise again: those of the DB-API, of DuckDB and of Spark."""
-LOWER: Final = str.maketrans(ascii_uppercase, ascii_lowercase)
+ASCII_LOWERCASE_TABLE: Final = str.maketrans(ascii_uppercase, ascii_lowercase)
 """Engines take other letters for different ones: `Ä` and `ä` are two names."""
 
 
@@ -87,13 +87,13 @@ class Engine(ABC):
     """Whether it has what obligations and digests need."""
     can_search: ClassVar[bool] = True
     """Whether it has `as_text` and `matches`, for the search of values."""
-    joins: ClassVar[bool] = False
+    computes_via_join: ClassVar[bool] = False
     """Whether `computed` reads the rows by itself, so that they must not change afterwards."""
     has_snapshots: ClassVar[bool] = True
     """Whether a transaction sees one state of the tables, whatever others write meanwhile."""
-    stages: ClassVar[bool] = True
+    requires_staging: ClassVar[bool] = True
     """The answer of `needs_staging`, if it is the same for all tables and queries."""
-    types: ClassVar[Mapping[str, str]] = {
+    widest_types: ClassVar[Mapping[str, str]] = {
         "text": "text",
         "whole": "bigint",
         "fraction": "double precision",
@@ -107,10 +107,10 @@ class Engine(ABC):
         self.temporaries: list[str] = []
 
     @classmethod
-    def accepts_connection(cls, given: object) -> bool:
+    def accepts_connection(cls, candidate: object) -> bool:
         """Whether an object is an open connection to this engine."""
-        packages = {base.__module__.partition(".")[0] for base in type(given).__mro__}
-        return not packages.isdisjoint(cls.drivers) and hasattr(given, "cursor")
+        packages = {base.__module__.partition(".")[0] for base in type(candidate).__mro__}
+        return not packages.isdisjoint(cls.drivers) and hasattr(candidate, "cursor")
 
     # Names and texts
 
@@ -123,17 +123,17 @@ class Engine(ABC):
     def quote_literal(self, text: str) -> str:
         return "'" + text.replace("'", "''") + "'"
 
-    def resolve_unquoted_name(self, word: str) -> str:
+    def resolve_unquoted_name(self, identifier: str) -> str:
         """The name that a word without quotes means."""
-        return word
+        return identifier
 
     def fold_case(self, name: str) -> str:
         """The form in which the name of a column is compared with the names in a policy."""
-        return name.translate(LOWER)
+        return name.translate(ASCII_LOWERCASE_TABLE)
 
-    def cast(self, value: str, kind: TypeFamily) -> str:
+    def cast(self, value: str, family: TypeFamily) -> str:
         """An expression in the widest type of a family."""
-        return f"cast({value} as {self.types[kind]})"
+        return f"cast({value} as {self.widest_types[family]})"
 
     # Statements
 
@@ -182,9 +182,9 @@ class Engine(ABC):
                 self.run("rollback")
             raise
 
-    def format_error(self, error: Exception, *, hides: bool) -> str:
+    def format_error(self, error: Exception, *, hide_values: bool) -> str:
         """An error in words. If values are to be hidden, its text is left out, because it may quote one."""
-        if hides:
+        if hide_values:
             return (
                 f"{type(error).__name__}. The error message is hidden, because it may contain a withheld"
                 " value."
@@ -196,24 +196,24 @@ class Engine(ABC):
         return is_transient(error)
 
     @contextmanager
-    def translate_errors(self, what: str, *, hides: bool = False) -> Generator[None]:
+    def translate_errors(self, what: str, *, hide_values: bool = False) -> Generator[None]:
         """Turn the errors of the driver into an `EngineFailedError`. `what` says what has failed."""
         try:
             yield
         except ComityError:
             raise
         except Exception as exc:  # noqa: BLE001  # each driver has errors of its own
-            kind = EngineUnavailableError if self.is_transient(exc) else EngineFailedError
-            failure = kind(f"{what}: {self.format_error(exc, hides=hides)}")
+            error_class = EngineUnavailableError if self.is_transient(exc) else EngineFailedError
+            failure = error_class(f"{what}: {self.format_error(exc, hide_values=hide_values)}")
             try:
                 raise failure from None
             finally:
                 failure.__context__ = None
 
     @contextmanager
-    def open_read_transaction(self, what: str, *, hides: bool = False) -> Generator[None]:
+    def open_read_transaction(self, what: str, *, hide_values: bool = False) -> Generator[None]:
         """A `shielded` transaction that only reads."""
-        with self.translate_errors(what, hides=hides), self.open_transaction(writes=False):
+        with self.translate_errors(what, hide_values=hide_values), self.open_transaction(writes=False):
             yield
 
     # Columns
@@ -258,7 +258,7 @@ class Engine(ABC):
         return f"md5({text})"
 
     def build_pseudonym_test_sql(self, text: str) -> str:
-        """The condition that an expression has the form `PSEUDONYM_FORM`."""
+        """The condition that an expression has the form `PSEUDONYM_PATTERN`."""
         raise NotImplementedError
 
     def build_text_extraction_sql(self, value: str, type_name: str) -> str | None:
@@ -332,7 +332,7 @@ class Engine(ABC):
     def needs_staging(self, name: TableName | None, query: str) -> bool:
         """Whether a query has to fill a temporary table before it replaces all rows of a table, or makes a new one."""
         del name, query
-        return self.stages
+        return self.requires_staging
 
     def create_table(self, name: TableName, query: str) -> None:
         """Make a table of the rows of a query, and its schema if there is none."""
@@ -342,9 +342,9 @@ class Engine(ABC):
 
     def replace_rows(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
         """Replace the rows of a table that meet a condition, or all if it is empty, by some other rows."""
-        table, listed = self.quote_table_name(name), ", ".join(map(self.quote_identifier, columns))
+        table, column_list = self.quote_table_name(name), ", ".join(map(self.quote_identifier, columns))
         self.run(f"delete from {table}" + (f" where {where}" if where else ""))
-        self.run(f"insert into {table} ({listed}) select {listed} from {staged}")
+        self.run(f"insert into {table} ({column_list}) select {column_list} from {staged}")
 
 
 def is_transient(error: Exception) -> bool:
@@ -357,7 +357,7 @@ def is_transient(error: Exception) -> bool:
         return str(state).startswith(_TRANSIENT_STATES)
     if getattr(error, "sqlite_errorname", "") in ("SQLITE_ERROR", "SQLITE_READONLY"):
         return False
-    return _MISTAKES.isdisjoint(base.__name__ for base in type(error).__mro__)
+    return _PERMANENT_ERROR_CLASSES.isdisjoint(base.__name__ for base in type(error).__mro__)
 
 
 def generate_temp_name() -> str:
@@ -365,9 +365,9 @@ def generate_temp_name() -> str:
     return f"comity_{secrets.token_hex(8)}"
 
 
-def match_type_family(forms: Mapping[TypeFamily, str], name: str) -> TypeFamily:
+def match_type_family(patterns: Mapping[TypeFamily, str], name: str) -> TypeFamily:
     """The first family whose regular expression matches the name of a type."""
-    for kind, form in forms.items():
-        if re.fullmatch(form, name, re.DOTALL):
-            return kind
+    for family, pattern in patterns.items():
+        if re.fullmatch(pattern, name, re.DOTALL):
+            return family
     return "other"

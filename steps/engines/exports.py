@@ -17,18 +17,18 @@ ColumnReporter: TypeAlias = Callable[[ReturnedColumns], None]
 
 @contextlib.contextmanager
 def defer_column_reports(
-    permitted: PermittedOutput | None, note: ColumnReporter
+    permitted: PermittedOutput | None, report: ColumnReporter
 ) -> Generator[Callable[[Engine, str], None] | None]:
     """Give the `note` of `publish` for an export, or None. The node is told afterwards, when the engine is free."""
     if permitted is None or permitted.export is None:
         yield None
         return
-    notes: list[ReturnedColumns] = []
+    reports: list[ReturnedColumns] = []
     try:
-        yield lambda engine, rows: notes.append(describe_query_columns(engine, rows, permitted))
+        yield lambda engine, rows: reports.append(describe_query_columns(engine, rows, permitted))
     finally:
-        for returned in notes:
-            note(returned)
+        for returned in reports:
+            report(returned)
 
 
 def describe_query_columns(engine: Engine, rows: str, permitted: PermittedOutput) -> ReturnedColumns:

@@ -20,13 +20,13 @@ from comity.protocol.decision_inputs.column_classes import (
     compute_exemption_key,
     list_name_and_wildcard_keys,
 )
-from comity.protocol.decision_inputs.value_obligations import CONDITIONS
+from comity.protocol.decision_inputs.value_obligations import ROW_FILTERS
 from comity.protocol.serialization.name_escaping import escape_column_name
 from comity.steps.enforcement.column_names import (
-    any_case,
     find_allowed_columns,
     find_matching_columns,
     find_replaced_columns,
+    fold_case,
 )
 from comity.steps.enforcement.export_checks import build_personal_data_error, require_allowlist
 from comity.steps.enforcement.obligations import build_invalid_column_error, parse_column_obligations
@@ -48,33 +48,33 @@ def refine_permit_for_query(engine: Engine, rows: str, permitted: PermittedOutpu
     changes = [
         change
         for change in parse_column_obligations(() if permitted.columns else permitted.obligations)
-        if change.code not in CONDITIONS and not find_matching_columns(earlier, change.column)
+        if change.code not in ROW_FILTERS and not find_matching_columns(earlier, change.column)
     ]
     if not (permitted.classed or changes):
         return permitted
     lineage = trace_query_sources(engine, rows[1:-1])
-    if permitted.classed and not lineage.is_read:
-        why = (
+    if permitted.classed and not lineage.is_parsed:
+        reason = (
             "Comity cannot parse the query, so it cannot determine which columns are derived from"
             " classified columns."
         )
         raise build_unwritable_error(
-            "columns_undeclared", f"{why} Simplify the SQL, or declare the sources of the output columns."
+            "columns_undeclared", f"{reason} Simplify the SQL, or declare the sources of the output columns."
         )
     if not permitted.columns:
         # No forecast has followed the classes that the asset's own entry gives by name.
         permitted = replace(permitted, classed=[replace(keys, read=keys.made) for keys in permitted.classed])
     permitted = propagate_withheld_classes(lineage, permitted, engine, _format_class_remedy)
     names = [name for name, _ in lineage.columns]
-    real = find_allowed_columns(names, permitted, engine.fold_case).keys() - find_replaced_columns(
+    unmasked = find_allowed_columns(names, permitted, engine.fold_case).keys() - find_replaced_columns(
         names, permitted
     )
-    for name, sources in (column for column in lineage.columns if column[0] in real):
+    for name, sources in (column for column in lineage.columns if column[0] in unmasked):
         for change in changes:
-            if any_case(change.column) in map(any_case, sources):
-                why = f"column {name!r} is derived from it and would expose the original values"
-                cure = f"Drop {name!r}, add it to the rule, or declare the asset's columns."
-                raise build_invalid_column_error(change, f"{why}. {cure}")
+            if fold_case(change.column) in map(fold_case, sources):
+                reason = f"column {name!r} is derived from it and would expose the original values"
+                fix = f"Drop {name!r}, add it to the rule, or declare the asset's columns."
+                raise build_invalid_column_error(change, f"{reason}. {fix}")
     return permitted
 
 
@@ -98,7 +98,7 @@ def trace_query_sources(engine: Engine, sql: str) -> SqlSources:
 
 
 def propagate_withheld_classes(
-    lineage: SqlSources, permitted: PermittedOutput, engine: Engine, cure: Callable[[str], str]
+    lineage: SqlSources, permitted: PermittedOutput, engine: Engine, format_remedy: Callable[[str], str]
 ) -> PermittedOutput:
     """A permit that also withholds the columns that turn out to be made from a withheld class.
 
@@ -108,7 +108,7 @@ def propagate_withheld_classes(
     Raises:
         UnwritableError: a column is made from another class, or is a declared one, and its record would lose the class.
     """
-    withheld, more = split_column_keys(permitted.withheld_keys), set[str]()
+    withheld, newly_withheld = split_column_keys(permitted.withheld_keys), set[str]()
     classes = [
         (entry.column_class, split_column_keys(entry.read), split_column_keys(entry.made))
         for entry in permitted.classed
@@ -124,28 +124,28 @@ def propagate_withheld_classes(
                 compute_exemption_key(permitted.asset, escape_column_name(name)).hex(),
             }:
                 continue
-            classed = [
+            classified_sources = [
                 source for source in sources if source == ALL_COLUMNS or _compute_matching_keys(source) & read
             ]
-            if classed:
-                lost.append((written <= withheld, data_class, min(classed)))
-        is_withheld, given, source = max(lost, default=(False, "", ""))
+            if classified_sources:
+                lost.append((written <= withheld, data_class, min(classified_sources)))
+        is_withheld, lost_class, source = max(lost, default=(False, "", ""))
         if is_withheld:
-            more.add(compute_column_key_hex(name))
+            newly_withheld.add(compute_column_key_hex(name))
         elif lost:
             source = "a column" if source == ALL_COLUMNS else f"column {source!r}"
-            if permitted.has_allowlist and given == PERSONAL:
+            if permitted.has_allowlist and lost_class == PERSONAL:
                 raise build_personal_data_error(
                     {name: f"may be derived from {source} with the class {PERSONAL}"}, permitted
                 )
-            why = f"Column {name!r} may be derived from {source} with the class {given}."
+            reason = f"Column {name!r} may be derived from {source} with the class {lost_class}."
             raise build_unwritable_error(
                 "columns_undeclared",
-                f"{why} This could not be detected before the run, so the column would be recorded without"
-                f" that class. {cure(given)}",
+                f"{reason} This could not be detected before the run, so the column would be recorded without"
+                f" that class. {format_remedy(lost_class)}",
             )
-    exempt = [name for name in permitted.exempt if compute_column_key_hex(name) not in more]
-    return replace(permitted, withheld_keys="".join(sorted(withheld | more)), exempt=exempt)
+    exempt = [name for name in permitted.exempt if compute_column_key_hex(name) not in newly_withheld]
+    return replace(permitted, withheld_keys="".join(sorted(withheld | newly_withheld)), exempt=exempt)
 
 
 def compute_column_key_hex(name: str) -> str:

@@ -13,9 +13,9 @@ from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.engine_base import Engine, EngineFailedError
 from comity.steps.tables.formats import as_sentence
 
-LOCK_WAIT: Final = "10s"
+LOCK_TIMEOUT: Final = "10s"
 """Longest wait for another writer. The table is committed by then, and its record waits."""
-_SAMPLED: Final = """
+_SAMPLED_RELATIONS_SQL: Final = """
 with recursive below as (
   select {table}::regclass::oid as oid union select inhrelid from pg_inherits join below on inhparent = oid
 ), family as (select oid from below union select inhparent from pg_inherits join family on inhrelid = oid),
@@ -54,37 +54,37 @@ def clear_statistics(table: str, rows: EngineRows, permitted: PermittedOutput) -
     nested = find_unrestrictable_columns(
         (name for name in allowed if engine.get_type_family(rows.types[name]) == "nested"), permitted
     )
-    harmless = set[str]() if permitted.obligations else allowed.keys() - nested
-    columns = ", ".join(engine.quote_literal(name) for name in rows.names if name not in harmless)
+    unrestricted = set[str]() if permitted.obligations else allowed.keys() - nested
+    columns = ", ".join(engine.quote_literal(name) for name in rows.names if name not in unrestricted)
     if engine.dialect != "postgresql" or not columns:
         return []
-    query = _SAMPLED.format(table=engine.quote_literal(table), columns=columns)
+    query = _SAMPLED_RELATIONS_SQL.format(table=engine.quote_literal(table), columns=columns)
     try:
         with (
-            engine.translate_errors("Comity could not refresh them", hides=True),
+            engine.translate_errors("Comity could not refresh them", hide_values=True),
             engine.open_transaction(writes=True),
         ):
-            cures = _refresh_statistics(engine, query)
+            remedies = _refresh_statistics(engine, query)
     except EngineFailedError as exc:
-        cures = [f"{as_sentence(exc)} Run: ANALYZE {table}"]
+        remedies = [f"{as_sentence(exc)} Run: ANALYZE {table}"]
     return [
         f"The planner statistics for {table} may still expose withheld values, for example in pg_stats."
-        f" {cure}"
-        for cure in cures
+        f" {remedy}"
+        for remedy in remedies
     ]
 
 
 def _refresh_statistics(engine: Engine, query: str) -> list[str]:
     """Analyze the tables with samples. Returns what is left for another role to do."""
-    engine.run(f"set local lock_timeout = '{LOCK_WAIT}'")
+    engine.run(f"set local lock_timeout = '{LOCK_TIMEOUT}'")
     owned = {table: is_owned for table, _, is_owned, _ in engine.run(query)}
-    if own := ", ".join(sorted(table for table in owned if owned[table])):
-        engine.run(f"analyze {own}")
+    if owned_tables := ", ".join(sorted(table for table in owned if owned[table])):
+        engine.run(f"analyze {owned_tables}")
     others = ", ".join(sorted(table for table in owned if not owned[table]))
-    cures = [f"Ask the table's owner to run: ANALYZE {others}"] if others else []
-    stale = ", ".join(str(number) for _, number, _, is_stale in engine.run(query) if is_stale)
+    remedies = [f"Ask the table's owner to run: ANALYZE {others}"] if others else []
+    stale = ", ".join(str(oid) for _, oid, _, is_stale in engine.run(query) if is_stale)
     if not stale:
-        return cures
+        return remedies
     ((is_superuser, has_expressions),) = engine.run(
         "select current_setting('is_superuser')::boolean, to_regclass('pg_stats_ext_exprs') is not null"
     )
@@ -95,11 +95,11 @@ def _refresh_statistics(engine: Engine, query: str) -> list[str]:
     )
     if not is_superuser:
         return [
-            *cures,
+            *remedies,
             (
                 "ANALYZE skips empty tables and columns with a statistics target of 0. Ask a superuser to"
                 f" run: {removal}"
             ),
         ]
-    engine.run(f"{removal}; analyze {own}")
-    return cures
+    engine.run(f"{removal}; analyze {owned_tables}")
+    return remedies

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 from comity.node.client import PermittedOutput
 from comity.steps.enforcement.checking import require_within_permit
 from comity.steps.enforcement.column_names import (
-    any_case,
     find_allowed_columns,
     find_replaced_columns,
+    fold_case,
     match_known_names,
 )
 from comity.steps.enforcement.export_checks import require_no_pii
 from comity.steps.enforcement.obligations import (
-    NAMED_MAX,
+    ERROR_COLUMNS_MAX,
     NOT_ENFORCEABLE,
     is_withholding_data,
     needs_restricting_engine,
@@ -40,7 +40,7 @@ from comity.steps.tables.formats import UnwritableError, build_unwritable_error,
 if TYPE_CHECKING:
     from comity.steps.enforcement.restriction import RestrictedTable
 
-_WHOLE = PermittedOutput("", "", "execute", [], all_columns=True)
+_UNRESTRICTED_PERMIT = PermittedOutput("", "", "execute", [], all_columns=True)
 """Stands for the permit of an asset that no policy covers."""
 
 
@@ -53,7 +53,7 @@ class PublishResult:
 
 
 def require_publishable(
-    target: ConnectedTable, permitted: PermittedOutput | None, parts: Mapping[str, PartitionFilter]
+    target: ConnectedTable, permitted: PermittedOutput | None, partitions: Mapping[str, PartitionFilter]
 ) -> None:
     """Check all that is known before there is a query.
 
@@ -65,14 +65,14 @@ def require_publishable(
         EngineFailedError: the engine fails.
     """
     with target.engine.open_read_transaction(f"Cannot inspect {target}"):
-        _require_replaceable_table(target, permitted or _WHOLE, parts)
+        _require_replaceable_table(target, permitted or _UNRESTRICTED_PERMIT, partitions)
 
 
 def publish_query(
     target: ConnectedTable,
     query: Query,
     permitted: PermittedOutput | None,
-    parts: Mapping[str, PartitionFilter],
+    partitions: Mapping[str, PartitionFilter],
     subject: str = "",
     note: Callable[[Engine, str], None] | None = None,
 ) -> PublishResult:
@@ -87,42 +87,45 @@ def publish_query(
         UnwritableError: as `require_publishable`, or the query does not fit the permit, the table or the partitions.
         EngineFailedError: the engine fails.
     """
-    engine, permit = target.engine, permitted or _WHOLE
+    engine, permit = target.engine, permitted or _UNRESTRICTED_PERMIT
     rows = to_read_only_subquery(engine, query.sql)
-    failing = (
+    failure_message = (
         f"A database error occurred, so {target} is unchanged (unless the connection was lost during the"
         " commit)"
     )
-    with engine.translate_errors(failing), engine.open_transaction(writes=True):
+    with engine.translate_errors(failure_message), engine.open_transaction(writes=True):
         engine.lock_table(target.name)
-        name = _require_replaceable_table(target, permit, parts)
-        permit = _report_columns_and_refine_permit(engine, rows, permit, note, failing)
-        with engine.translate_errors(failing, hides=is_withholding_data(permit)):
+        name = _require_replaceable_table(target, permit, partitions)
+        permit = _report_columns_and_refine_permit(engine, rows, permit, note, failure_message)
+        with engine.translate_errors(failure_message, hide_values=is_withholding_data(permit)):
             if name is not None:
                 # Without rows, the same steps give the types of the result.
                 empty = restrict_query(engine, f"(select * from {rows} comity_rows where 1 = 0)", permit)
                 _require_compatible_schema(target, name, empty)
-            part = restrict_query(engine, rows, permit, replaces=target.sql if name else "")
-            if not engine.can_restrict and part.withheld:
+            restricted_query = restrict_query(engine, rows, permit, replaces=target.sql if name else "")
+            if not engine.can_restrict and restricted_query.withheld:
                 raise _build_unsupported_engine_error(
-                    engine, f"The permit does not allow column {min(part.withheld)!r}"
+                    engine, f"The permit does not allow column {min(restricted_query.withheld)!r}"
                 )
             # A query may give other rows each time, so a search needs them in a table, too.
-            is_checked = (
-                permit.obligations or subject or any(parts.values()) or has_text_to_scan(engine, rows, permit)
+            needs_check = (
+                permit.obligations
+                or subject
+                or any(partitions.values())
+                or has_text_to_scan(engine, rows, permit)
             )
-            staged = _stage_permitted_rows(target, name, part, is_checked=bool(is_checked))
+            staged = _stage_permitted_rows(target, name, restricted_query, needs_check=bool(needs_check))
             checked = EngineRows(engine, staged, "restricted", "The query result")
             columns = require_within_permit(checked, permit)
             require_no_pii(checked.scan_for_pii(permit), permit)
-            where = _build_replacement_condition(target, staged, permit, parts)
+            where = _build_replacement_condition(target, staged, permit, partitions)
             subjects = {
                 partition: EngineRows(
-                    engine, target.build_partition_subquery(belongs, staged), "restricted"
+                    engine, target.build_partition_subquery(partition_filter, staged), "restricted"
                 ).collect_subjects(subject)
-                for partition, belongs in (parts.items() if subject and permitted else ())
+                for partition, partition_filter in (partitions.items() if subject and permitted else ())
             }
-            removed = part.count_removed_rows(staged)
+            removed = restricted_query.count_removed_rows(staged)
             if name is None:
                 engine.create_table(target.name, f"select * from {staged} comity_rows")
             else:
@@ -134,28 +137,28 @@ def publish_query(
                 partition: replace(
                     measure_rows(
                         engine,
-                        target.build_partition_subquery(belongs),
+                        target.build_partition_subquery(partition_filter),
                         is_applied=True,
-                        hashes=target.table.digest,
+                        should_hash=target.table.digest,
                     ),
                     columns=columns,
                     subjects=subjects.get(partition),
                     dataset=dataset,
                 )
-                for partition, belongs in parts.items()
+                for partition, partition_filter in partitions.items()
             }
     target.warn(
         *clear_statistics(target.sql, checked, permit), *build_skipped_scan_warnings(engine, columns, permit)
     )
-    return PublishResult(contents, build_withheld_report(part.withheld, removed, permit))
+    return PublishResult(contents, build_withheld_report(restricted_query.withheld, removed, permit))
 
 
 def _report_columns_and_refine_permit(
     engine: Engine,
     rows: str,
     permit: PermittedOutput,
-    note: Callable[[Engine, str], None] | None,
-    failing: str,
+    report_columns: Callable[[Engine, str], None] | None,
+    failure_message: str,
 ) -> PermittedOutput:
     """Note the columns of a query, and follow the classes through its SQL. `failing` words an error of the engine."""
     # Steps without a query need nothing that follows SQL.
@@ -164,89 +167,101 @@ def _report_columns_and_refine_permit(
     with engine.translate_errors("The database rejected the query"):
         # No row is read yet, so the engine may name a mistake in the statement.
         engine.get_column_types(rows)
-    if note is not None:
-        with engine.translate_errors(failing, hides=True):
-            note(engine, rows)
+    if report_columns is not None:
+        with engine.translate_errors(failure_message, hide_values=True):
+            report_columns(engine, rows)
     with engine.translate_errors("The database rejected the query"):
         return refine_permit_for_query(engine, rows, permit)
 
 
 def _require_replaceable_table(
-    target: ConnectedTable, permitted: PermittedOutput, parts: Mapping[str, PartitionFilter]
+    target: ConnectedTable, permitted: PermittedOutput, partitions: Mapping[str, PartitionFilter]
 ) -> TableName | None:
     """The whole name of the table, if it exists. Raises as `require_publishable`."""
     engine = target.engine
     validate_obligations(permitted.obligations)
-    if permitted is not _WHOLE:
+    if permitted is not _UNRESTRICTED_PERMIT:
         require_digest_setting_allowed(target, permitted)
     if not engine.can_restrict and needs_restricting_engine(permitted):
         raise _build_unsupported_engine_error(engine, "The permit withholds some of the table's data")
-    if any(partition and not belongs for partition, belongs in parts.items()):
+    if any(partition and not partition_filter for partition, partition_filter in partitions.items()):
         problem = (
             f"Each partition replaces only its own rows in {target}, so a partition column is required."
             " Specify it in `partition_column`."
         )
         raise build_unwritable_error("partitions_not_mapped", problem)
-    if lacking := engine.describe_missing_privileges(target.name):
+    if missing_privileges := engine.describe_missing_privileges(target.name):
         raise build_unwritable_error(
-            "table_not_replaceable", f"To write to {target}, the connection needs {lacking}."
+            "table_not_replaceable", f"To write to {target}, the connection needs {missing_privileges}."
         )
     name = engine.find_table(target.name)
-    if name is not None and (why := engine.find_replace_blocker(name)):
+    if name is not None and (reason := engine.find_replace_blocker(name)):
         raise build_unwritable_error(
-            "table_not_replaceable", f"Comity cannot replace the rows in {target}, because {why}."
+            "table_not_replaceable", f"Comity cannot replace the rows in {target}, because {reason}."
         )
     return name
 
 
-def _build_unsupported_engine_error(engine: Engine, why: str) -> UnwritableError:
+def _build_unsupported_engine_error(engine: Engine, reason: str) -> UnwritableError:
     text = (
-        f"{why}, but Comity cannot restrict queries in {engine.dialect}. Return a DataFrame, or use a"
+        f"{reason}, but Comity cannot restrict queries in {engine.dialect}. Return a DataFrame, or use a"
         " different database."
     )
     return build_unwritable_error(NOT_ENFORCEABLE, text)
 
 
-def _require_compatible_schema(target: ConnectedTable, name: TableName, part: RestrictedQuery) -> None:
+def _require_compatible_schema(
+    target: ConnectedTable, name: TableName, restricted_query: RestrictedQuery
+) -> None:
     """Check that the table takes the permitted rows as they are. Withheld columns get missing values."""
     engine = target.engine
-    old, new = engine.get_column_types(target.sql), engine.get_column_types(f"({part.build_select()})")
-    sources = dict(zip(old, match_known_names(list(old), part.names, engine.fold_case), strict=True))
-    cure = (
+    old, new = (
+        engine.get_column_types(target.sql),
+        engine.get_column_types(f"({restricted_query.build_select()})"),
+    )
+    sources = dict(
+        zip(old, match_known_names(list(old), restricted_query.names, engine.fold_case), strict=True)
+    )
+    fix = (
         "Change the query, or change the table with ALTER TABLE. Alternatively, run `DROP TABLE"
         f" {target.sql}` and materialize the asset again, but note that dropping the table also removes its"
         " grants and invalidates the views that depend on it."
     )
-    lacks = [column for column, source in sources.items() if source not in part.names]
-    adds = [column for column in new if column not in sources.values()]
-    if lacks or adds:
+    missing = [column for column, source in sources.items() if source not in restricted_query.names]
+    added = [column for column in new if column not in sources.values()]
+    if missing or added:
         problem = " and ".join(
-            f"{what} {_format_column_names(some)}"
-            for what, some in (("is missing", lacks), ("adds", adds))
-            if some
+            f"{what} {_format_column_names(column_names)}"
+            for what, column_names in (("is missing", missing), ("adds", added))
+            if column_names
         )
         raise build_unwritable_error(
-            "columns_changed", f"The query's columns do not match {target}: the query {problem}. {cure}"
+            "columns_changed", f"The query's columns do not match {target}: the query {problem}. {fix}"
         )
-    labelled = engine.get_enum_replacement_types(target.sql)
+    enum_columns = engine.get_enum_replacement_types(target.sql)
     for column, source in sources.items():
-        if column in labelled and new.get(source) != old[column]:
+        if column in enum_columns and new.get(source) != old[column]:
             problem = (
                 f"Column {column!r} in {target} has an enumerated type, but the new rows use a different type"
             )
-            raise build_unwritable_error("columns_changed", f"{problem}. {cure}")
+            raise build_unwritable_error("columns_changed", f"{problem}. {fix}")
         if source in new and not _is_type_compatible(engine, new[source], old[column]):
             problem = (
                 f"Column {column!r} has type {old[column]} in {target}, but type {new[source]} in the new"
                 " rows"
             )
-            raise build_unwritable_error("columns_changed", f"{problem}. {cure}")
-    required = engine.get_not_null_columns(name) if part.withheld else set[str]()
-    if strict := [
-        column for column, source in sources.items() if source in part.withheld and column in required
+            raise build_unwritable_error("columns_changed", f"{problem}. {fix}")
+    required = engine.get_not_null_columns(name) if restricted_query.withheld else set[str]()
+    if not_null_withheld := [
+        column
+        for column, source in sources.items()
+        if source in restricted_query.withheld and column in required
     ]:
-        allow = f"ALTER TABLE {target.sql} ALTER COLUMN {engine.quote_identifier(strict[0])} DROP NOT NULL"
-        problem = f"The permit withholds {_format_column_names(strict)}, which {target} declares as NOT NULL."
+        allow = f"ALTER TABLE {target.sql} ALTER COLUMN {engine.quote_identifier(not_null_withheld[0])} DROP NOT NULL"
+        problem = (
+            f"The permit withholds {_format_column_names(not_null_withheld)},"
+            f" which {target} declares as NOT NULL."
+        )
         raise build_unwritable_error(
             "columns_changed", f"{problem} Drop the constraint first, for example with `{allow}`."
         )
@@ -261,50 +276,58 @@ def _is_type_compatible(engine: Engine, new: str, old: str) -> bool:
 
 
 def _stage_permitted_rows(
-    target: ConnectedTable, name: TableName | None, part: RestrictedQuery, *, is_checked: bool
+    target: ConnectedTable, name: TableName | None, restricted_query: RestrictedQuery, *, needs_check: bool
 ) -> str:
     """The permitted rows, with the columns of the table that exists. A check needs them in a temporary table."""
-    engine, query = target.engine, part.build_select()
+    engine, query = target.engine, restricted_query.build_select()
     if name is not None:
         old = engine.get_column_types(target.sql)
-        sources = match_known_names(list(old), part.names, engine.fold_case)
-        listed = (
-            f"{f'cast(null as {kind})' if source in part.withheld else engine.quote_identifier(source)} as"
-            f" {engine.quote_identifier(column)}"
-            for (column, kind), source in zip(old.items(), sources, strict=True)
+        sources = match_known_names(list(old), restricted_query.names, engine.fold_case)
+        select_list = (
+            f"{f'cast(null as {type_name})' if source in restricted_query.withheld else engine.quote_identifier(source)}"
+            f" as {engine.quote_identifier(column)}"
+            for (column, type_name), source in zip(old.items(), sources, strict=True)
         )
-        query = f"select {', '.join(listed)} from ({query}) comity_rows"
-        is_checked |= any(source in part.withheld for source in sources)
-    if part.is_staged:
+        query = f"select {', '.join(select_list)} from ({query}) comity_rows"
+        needs_check |= any(source in restricted_query.withheld for source in sources)
+    if restricted_query.is_staged:
         return f"({query})"
     return (
-        engine.create_temp_table(query) if is_checked or engine.needs_staging(name, query) else f"({query})"
+        engine.create_temp_table(query) if needs_check or engine.needs_staging(name, query) else f"({query})"
     )
 
 
 def _build_replacement_condition(
-    target: ConnectedTable, staged: str, permitted: PermittedOutput, parts: Mapping[str, PartitionFilter]
+    target: ConnectedTable, staged: str, permitted: PermittedOutput, partitions: Mapping[str, PartitionFilter]
 ) -> str:
     """The condition for the rows that are replaced; empty for all. Raises: UnwritableError: a new row breaks it."""
-    engine, named = target.engine, {any_case(name) for belongs in parts.values() for name in belongs}
-    if not named:
+    engine, partition_columns = (
+        target.engine,
+        {fold_case(name) for partition_filter in partitions.values() for name in partition_filter},
+    )
+    if not partition_columns:
         return ""
     names = list(engine.get_column_types(staged))
-    kept = set(find_allowed_columns(names, permitted, engine.fold_case)) - find_replaced_columns(
+    intact = set(find_allowed_columns(names, permitted, engine.fold_case)) - find_replaced_columns(
         names, permitted
     )
-    if lost := [name for name in names if any_case(name) in named and name not in kept]:
+    if lost := [name for name in names if fold_case(name) in partition_columns and name not in intact]:
         name = lost[0]
-        why = f"The permit withholds or masks the partition column {name!r}. Partition by a different column."
-        raise build_unwritable_error(NOT_ENFORCEABLE, why)
-    if outside := engine.count_rows(target.build_other_rows_subquery(parts.values(), staged)):
-        why = (
-            f"Found {pluralize(outside, 'row')} outside this run's partitions, based on the values of"
-            f" {_format_column_names(sorted(named))}."
+        reason = (
+            f"The permit withholds or masks the partition column {name!r}. Partition by a different column."
         )
-        raise build_unwritable_error("staged_rows_of_another_partition", why, rows=outside)
-    return " or ".join(f"({target.build_partition_condition(belongs, staged)})" for belongs in parts.values())
+        raise build_unwritable_error(NOT_ENFORCEABLE, reason)
+    if outside := engine.count_rows(target.build_other_rows_subquery(partitions.values(), staged)):
+        reason = (
+            f"Found {pluralize(outside, 'row')} outside this run's partitions, based on the values of"
+            f" {_format_column_names(sorted(partition_columns))}."
+        )
+        raise build_unwritable_error("staged_rows_of_another_partition", reason, rows=outside)
+    return " or ".join(
+        f"({target.build_partition_condition(partition_filter, staged)})"
+        for partition_filter in partitions.values()
+    )
 
 
 def _format_column_names(names: Collection[str]) -> str:
-    return ", ".join(map(repr, list(names)[:NAMED_MAX]))
+    return ", ".join(map(repr, list(names)[:ERROR_COLUMNS_MAX]))

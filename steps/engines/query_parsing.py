@@ -13,7 +13,7 @@ from comity.steps.engines.engine_base import Engine, EngineFailedError
 from comity.steps.engines.table import PARTS_MAX, TableName
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
-_WRITING: Final = (
+_WRITING_NODE_TYPES: Final = (
     "Insert",
     "Update",
     "Delete",
@@ -51,7 +51,9 @@ def to_read_only_subquery(engine: Engine, sql: str) -> str:
     for kind in kinds:
         if (depth := depth + (kind == "L_PAREN") - (kind == "R_PAREN")) < 0:
             raise _build_invalid_query_error("contains an unmatched closing parenthesis")
-    if writing := next((kind for kind, _ in _list_syntax_nodes(engine, sql) if kind in _WRITING), ""):
+    if writing := next(
+        (kind for kind, _ in _list_syntax_nodes(engine, sql) if kind in _WRITING_NODE_TYPES), ""
+    ):
         raise _build_invalid_query_error(f"writes data with {writing.removesuffix('Table').upper()}")
     return f"({sql}\n)"
 
@@ -59,26 +61,27 @@ def to_read_only_subquery(engine: Engine, sql: str) -> str:
 def find_referenced_tables(target: ConnectedTable, sql: str) -> set[TableName]:
     """The whole names of the tables and views that a query names. It warns if its SQL cannot be parsed."""
     engine = target.engine
-    parts = _list_syntax_nodes(engine, sql)
-    if not parts:
+    nodes = _list_syntax_nodes(engine, sql)
+    if not nodes:
         target.warn(
             f"Cannot parse the query for {target}, so the tables that it reads are not checked against its"
             " declared inputs."
         )
-    tables = [table for kind, table in parts if kind == "Table" and table.name]
-    named = {_resolve_identifiers(engine, table.parts) for table in tables if not _is_cte(engine, table)}
-    whole_names: set[TableName | None] = set()
+    tables = [table for kind, table in nodes if kind == "Table" and table.name]
+    referenced = {_resolve_identifiers(engine, table.parts) for table in tables if not _is_cte(engine, table)}
+    full_names: set[TableName | None] = set()
     with engine.open_read_transaction("Cannot look up the tables that the query reads"):
-        for name in (name for name in named if len(name) <= PARTS_MAX):
+        for name in (name for name in referenced if len(name) <= PARTS_MAX):
             # An adapter refuses a name that may mean a temporary table.
             with suppress(UnwritableError, EngineFailedError):
-                whole_names.add(engine.find_table(name))
-    return set(filter(None, whole_names))
+                full_names.add(engine.find_table(name))
+    return set(filter(None, full_names))
 
 
-def _resolve_identifiers(engine: Engine, words: list[Any]) -> TableName:
+def _resolve_identifiers(engine: Engine, identifiers: list[Any]) -> TableName:
     return tuple(
-        word.name if word.args.get("quoted") else engine.resolve_unquoted_name(word.name) for word in words
+        identifier.name if identifier.args.get("quoted") else engine.resolve_unquoted_name(identifier.name)
+        for identifier in identifiers
     )
 
 
@@ -107,13 +110,13 @@ def _list_syntax_nodes(engine: Engine, sql: str) -> list[tuple[str, Any]]:
             if is_short and _QUERY_BEGINS.search(sql[: token.start]):
                 sql = f"{sql[: token.start]}select * from{sql[token.end + 1 :]}"
         return [
-            (type(part).__name__, part) for part in sqlglot.parse_one(sql, read=engine.parser or None).walk()
+            (type(node).__name__, node) for node in sqlglot.parse_one(sql, read=engine.parser or None).walk()
         ]
     except (sqlglot.errors.SqlglotError, RecursionError):
         return []
 
 
-def _build_invalid_query_error(why: str) -> UnwritableError:
+def _build_invalid_query_error(reason: str) -> UnwritableError:
     return build_unwritable_error(
-        "query_invalid", f"A Query must be a single read-only SELECT statement, but this one {why}."
+        "query_invalid", f"A Query must be a single read-only SELECT statement, but this one {reason}."
     )

@@ -12,21 +12,21 @@ def is_table_media_type(media_type: str) -> bool:
     """Whether a version can be compared with a table in an engine: it is no file, and no other value."""
     if not media_type or is_engine_table(media_type):
         return True
-    from comity.steps.storage.content_digest import TABLE_CONTENT
+    from comity.steps.storage.content_digest import TABLE_CONTENT_MEDIA_TYPE
 
-    return media_type.startswith(TABLE_CONTENT)
+    return media_type.startswith(TABLE_CONTENT_MEDIA_TYPE)
 
 
 def load_and_measure_partition(
-    target: ConnectedTable, belongs: PartitionFilter, media_type: str
+    target: ConnectedTable, partition_filter: PartitionFilter, media_type: str
 ) -> tuple[MeasuredVersion, object]:
-    """As `recorded_content`, with the rows that were hashed."""
+    """As `measure_for_verification`, with the rows that were hashed."""
     engine = target.engine
     with engine.open_read_transaction(f"Cannot read {target}"):
         if engine.find_table(target.name) is None:
             raise FileMissingError(f"Cannot find {target}.")
-        content = measure_partition_as(target, belongs, media_type) if media_type else UNBOUND
-        return content, engine.load_rows(target.build_partition_subquery(belongs))
+        content = measure_partition_as(target, partition_filter, media_type) if media_type else UNBOUND
+        return content, engine.load_rows(target.build_partition_subquery(partition_filter))
 
 
 def load_comparison_sample(target: ConnectedTable) -> object:
@@ -34,7 +34,7 @@ def load_comparison_sample(target: ConnectedTable) -> object:
     from comity.steps.tables.column_values import ENGINE_ROWS
 
     engine = target.engine
-    with engine.open_read_transaction(f"Cannot read {target}", hides=True):
+    with engine.open_read_transaction(f"Cannot read {target}", hide_values=True):
         if engine.find_table(target.name) is None:
             return None
         if engine.count_rows(target.sql) <= ENGINE_ROWS:

@@ -16,16 +16,16 @@ from typing import Final
 from comity.node.client import PermittedOutput, WithheldData
 from comity.node.client.permit_values import PermitValues
 from comity.protocol.decision_inputs.value_obligations import (
-    CONDITIONS,
     FIXED,
     PSEUDONYM,
+    ROW_FILTERS,
     ColumnObligation,
     resolve_obligation_columns,
 )
 from comity.steps.enforcement.column_names import (
-    any_case,
     find_allowed_columns,
     find_matching_columns,
+    fold_case,
     plan_column_obligations,
     require_count_columns,
     resolve_count_obligations,
@@ -48,7 +48,7 @@ from comity.steps.enforcement.obligations import (
 from comity.steps.engines.engine_base import ComputedColumn, Engine, generate_temp_name
 from comity.steps.tables.formats import build_unwritable_error
 
-PASSES: Final = 8
+VIEW_PASSES: Final = 8
 """Passes over the groups of several columns that a view gets at a time. Its rows may need more tomorrow."""
 _PSEUDONYM_CHARS: Final = 34
 
@@ -67,25 +67,29 @@ class RestrictedQuery:
     rows: str
     names: Sequence[str]
     withheld: Collection[str]
-    before: int | None
+    original_row_count: int | None
     casts: Mapping[str, str]
     is_staged: bool
 
-    def count_removed_rows(self, kept: str) -> int:
+    def count_removed_rows(self, permitted_rows: str) -> int:
         """The number of the query's rows that the permitted rows lack."""
-        return 0 if self.before is None else self.before - self.engine.count_rows(kept)
+        return (
+            0
+            if self.original_row_count is None
+            else self.original_row_count - self.engine.count_rows(permitted_rows)
+        )
 
-    def build_select(self, shape: Collection[str] = ()) -> str:
+    def build_select(self, placeholders: Collection[str] = ()) -> str:
         """The permitted query. Withheld columns that are in `shape` stay, without values."""
         columns = {name: _qualify_column(self.engine, name) for name in self.names}
         columns |= {name: f"cast({columns[name]} as {kind})" for name, kind in self.casts.items()}
         columns |= {name: _build_typed_null_sql(columns[name]) for name in self.withheld}
-        names = [name for name in self.names if name not in self.withheld or name in shape]
+        names = [name for name in self.names if name not in self.withheld or name in placeholders]
         return _build_select_sql(self.engine, {name: columns[name] for name in names}, self.rows)
 
 
 def restrict_query(
-    engine: Engine, rows: str, permitted: PermittedOutput, *, lasts: bool = False, replaces: str = ""
+    engine: Engine, rows: str, permitted: PermittedOutput, *, for_view: bool = False, replaces: str = ""
 ) -> RestrictedQuery:
     """Apply a permit to some rows. If it has obligations, their query may run now, into temporary tables.
 
@@ -95,7 +99,7 @@ def restrict_query(
         replaces: the table that the result goes into, if it exists.
 
     Raises:
-        UnwritableError: as `withheld_columns`, or an obligation cannot be met.
+        UnwritableError: as `list_withheld_columns`, or an obligation cannot be met.
     """
     types = engine.get_column_types(rows)
     names, groups = list(types), resolve_count_obligations(list(types), permitted)
@@ -103,28 +107,28 @@ def restrict_query(
     require_count_columns(names, groups)
     needed = set(names).difference(withheld).union(*(group.group_columns for group in groups))
     changes = plan_column_obligations(names, permitted, needed)
-    conditions = [change for change in changes if change.code in CONDITIONS]
-    labelled = engine.get_enum_replacement_types(rows) if withheld or permitted.obligations else {}
+    conditions = [change for change in changes if change.code in ROW_FILTERS]
+    enum_columns = engine.get_enum_replacement_types(rows) if withheld or permitted.obligations else {}
     pseudonyms = [change for change in changes if change.code == PSEUDONYM] if replaces else []
-    is_joined = engine.joins and any(change.code != FIXED for change in changes)
+    is_joined = engine.computes_via_join and any(change.code != FIXED for change in changes)
     is_read_again = any((groups, conditions, is_joined))
     is_staged = bool(pseudonyms) and not is_read_again
     originals = {change: generate_temp_name() if is_staged else change.column for change in pseudonyms}
-    if not lasts and any((is_read_again, is_staged)):
+    if not for_view and any((is_read_again, is_staged)):
         # A query may give other rows each time, so it runs once.
         read = needed.union((change.column for change in changes), map_person_id_columns(groups))
         columns = {name: _qualify_column(engine, name) for name in names}
         columns |= {name: _build_typed_null_sql(columns[name]) for name in names if name not in read}
         if is_staged:
-            # One table takes the new values, and those originals that `_require_real_values` looks at.
+            # One table takes the new values, and those originals that `_reject_double_pseudonymization` looks at.
             columns |= {
                 name: _build_pseudonym_or_null_sql(engine, change.column)
                 for change, name in originals.items()
             }
-            types = types | dict.fromkeys(originals.values(), engine.types["text"])
+            types = types | dict.fromkeys(originals.values(), engine.widest_types["text"])
         query = _build_select_sql(engine, columns, rows)
         rows = f"({query})" if is_staged else engine.create_temp_table(query)
-    before = engine.count_rows(rows) if groups or conditions else None
+    original_row_count = engine.count_rows(rows) if groups or conditions else None
     values = (permitted.values or PermitValues()).for_output(permitted.asset)
     input_rows, rows = rows, _filter_and_mask_rows(engine, rows, types, changes, values, groups)
     if is_staged:
@@ -133,20 +137,20 @@ def restrict_query(
         _reject_double_pseudonymization(engine, input_rows, replaces, originals, values)
     if groups:
         rows = engine.create_temp_table(f"select * from {rows} comity_rows") if rows != input_rows else rows
-        rows = remove_small_groups(engine, rows, engine.get_column_types(rows), groups, lasts=lasts)
-    replaced = {change.column for change in changes if change.code not in CONDITIONS and change.how}
+        rows = remove_small_groups(engine, rows, engine.get_column_types(rows), groups, for_view=for_view)
+    replaced = {change.column for change in changes if change.code not in ROW_FILTERS and change.option}
     casts = {
-        name: kind
-        for name, kind in labelled.items()
+        name: type_name
+        for name, type_name in enum_columns.items()
         if name not in replaced and (permitted.obligations or name in withheld)
     }
-    return RestrictedQuery(engine, rows, names, withheld, before, casts, is_staged)
+    return RestrictedQuery(engine, rows, names, withheld, original_row_count, casts, is_staged)
 
 
 def list_withheld_columns(engine: Engine, types: Mapping[str, str], permitted: PermittedOutput) -> list[str]:
     """The columns that the permit takes out. Raises: UnwritableError: none is left, or one with nested fields.
 
-    An export also raises as `require_decided`.
+    An export also raises as `validate_export_columns`.
     """
     validate_export_columns(list(types), permitted)
     allowed = find_allowed_columns(list(types), permitted, engine.fold_case)
@@ -210,15 +214,16 @@ def _build_pseudonym_or_null_sql(engine: Engine, name: str) -> str:
 def build_withheld_report(columns: Collection[str], rows: int, permitted: PermittedOutput) -> RestrictedTable:
     """The report of what was withheld. An engine counts the rows of all obligations together, in one entry."""
     filters = [
-        (term.code, name)
-        for term in permitted.obligations
-        if term.code in CONDITIONS
-        for name in resolve_obligation_columns(term.parameters) or [f"class {term.parameters['class']}"]
+        (condition.code, name)
+        for condition in permitted.obligations
+        if condition.code in ROW_FILTERS
+        for name in resolve_obligation_columns(condition.parameters)
+        or [f"class {condition.parameters['class']}"]
     ]
     filters += [
-        (obliged.code, name)
-        for obliged in parse_count_obligations(permitted.obligations)
-        for name in obliged.group_columns
+        (obligation.code, name)
+        for obligation in parse_count_obligations(permitted.obligations)
+        for name in obligation.group_columns
     ]
     codes = ", ".join(dict.fromkeys(code for code, _ in filters))
     names = ", ".join(dict.fromkeys(name for _, name in filters))
@@ -235,79 +240,81 @@ def _filter_and_mask_rows(
 ) -> str:
     """The rows that meet all conditions, with their values replaced. No function sees a row that is left out.
 
-    They get a further column for each of the `person_columns` of some groups, from the original values.
+    They get a further column for each of the `map_person_id_columns` of some groups, from the original values.
     """
     persons = map_person_id_columns(groups)
     if not changes and not persons:
         return rows
     columns = {name: _qualify_column(engine, name) for name in types}
-    for number, change in enumerate(change for change in changes if change.code in CONDITIONS):
-        if number and not engine.joins:
+    for index, change in enumerate(change for change in changes if change.code in ROW_FILTERS):
+        if index and not engine.computes_via_join:
             # An optimizer may test two conditions in any order, and a function may refuse a value.
             rows = engine.create_temp_table(f"select * from {rows} comity_rows")
-        stays = _build_obligation_expression(engine, rows, types[change.column], change, values)
-        rows = f"({_build_select_sql(engine, columns, rows)} {stays.join} where {stays.expression})"
+        condition = _build_obligation_expression(engine, rows, types[change.column], change, values)
+        rows = f"({_build_select_sql(engine, columns, rows)} {condition.join} where {condition.expression})"
     new = {
         change.column: _build_obligation_expression(engine, rows, types[change.column], change, values)
         for change in changes
-        if change.code not in CONDITIONS
+        if change.code not in ROW_FILTERS
     }
     new |= {
-        counted: _build_person_id_column(engine, rows, types[name], name) for name, counted in persons.items()
+        id_column: _build_person_id_column(engine, rows, types[name], name)
+        for name, id_column in persons.items()
     }
     columns |= {name: value.expression for name, value in new.items()}
     return f"({_build_select_sql(engine, columns, rows)} {' '.join(value.join for value in new.values())})"
 
 
-def _build_person_id_column(engine: Engine, rows: str, kind: str, name: str) -> ComputedColumn:
+def _build_person_id_column(engine: Engine, rows: str, type_name: str, name: str) -> ComputedColumn:
     """The person of each row, in one spelling. A whole number has only one."""
-    if engine.get_type_family(kind) == "whole":
+    if engine.get_type_family(type_name) == "whole":
         return ComputedColumn(_qualify_column(engine, name))
     from comity.steps.enforcement.masking import normalize_person_ids
     from comity.steps.tables.arrow import redact_errors
 
     if engine.build_empty_array(rows, name) is None:
-        raise build_invalid_column_error(ColumnObligation(MIN_GROUP_ROWS, name), f"its type is {kind}")
+        raise build_invalid_column_error(ColumnObligation(MIN_GROUP_ROWS, name), f"its type is {type_name}")
     return engine.apply_python_function(
-        rows, name, redact_errors(partial(normalize_person_ids, column=name)), engine.types["text"]
+        rows, name, redact_errors(partial(normalize_person_ids, column=name)), engine.widest_types["text"]
     )
 
 
 def add_person_id_column(
-    engine: Engine, rows: str, types: Mapping[str, str], obliged: CountObligation
+    engine: Engine, rows: str, types: Mapping[str, str], obligation: CountObligation
 ) -> str:
-    """The rows as `too_few` needs them for one obligation."""
-    return _filter_and_mask_rows(engine, rows, types, (), PermitValues(), [obliged])
+    """The rows as `count_rows_below_minimum` needs them for one obligation."""
+    return _filter_and_mask_rows(engine, rows, types, (), PermitValues(), [obligation])
 
 
 def _build_obligation_expression(
-    engine: Engine, rows: str, kind: str, change: ColumnObligation, values: PermitValues
+    engine: Engine, rows: str, type_name: str, change: ColumnObligation, values: PermitValues
 ) -> ComputedColumn:
     """Whether each row stays under a condition, or its new value under a replacement."""
-    if change.code == FIXED and not change.how:
+    if change.code == FIXED and not change.option:
         return ComputedColumn(_build_typed_null_sql(_qualify_column(engine, change.column)))
     from comity.steps.enforcement.masking import build_row_filter, get_mask_value, replace_values
     from comity.steps.tables.arrow import redact_errors
-    from comity.steps.tables.pandas_types import TEXTS
+    from comity.steps.tables.pandas_types import STRING_TYPES
 
     example = engine.build_empty_array(rows, change.column)
     if example is None:
-        raise build_invalid_column_error(change, f"its type is {kind}")
-    if change.code in CONDITIONS:
+        raise build_invalid_column_error(change, f"its type is {type_name}")
+    if change.code in ROW_FILTERS:
         return engine.apply_python_function(
             rows, change.column, redact_errors(build_row_filter(change, values)), "boolean"
         )
     if change.code == FIXED:
-        is_text = get_mask_value(example.type, change).type in TEXTS
+        is_text = get_mask_value(example.type, change).type in STRING_TYPES
         return ComputedColumn(
-            f"cast({engine.quote_literal(str(change.amount))} as {engine.types['text'] if is_text else kind})"
+            f"cast({engine.quote_literal(str(change.value))} as"
+            f" {engine.widest_types['text'] if is_text else type_name})"
         )
-    function = redact_errors(partial(replace_values, change=change, values=values))
-    if function(example).type in TEXTS or change.code == PSEUDONYM:
-        kind = engine.types["text"]
-    elif change.how == "to":
-        kind = engine.types["whole"]
-    return engine.apply_python_function(rows, change.column, function, kind)
+    function = redact_errors(partial(replace_values, obligation=change, values=values))
+    if function(example).type in STRING_TYPES or change.code == PSEUDONYM:
+        type_name = engine.widest_types["text"]
+    elif change.option == "to":
+        type_name = engine.widest_types["whole"]
+    return engine.apply_python_function(rows, change.column, function, type_name)
 
 
 def remove_small_groups(
@@ -316,7 +323,7 @@ def remove_small_groups(
     types: Mapping[str, str],
     obligations: Sequence[CountObligation],
     *,
-    lasts: bool,
+    for_view: bool,
 ) -> str:
     """The rows that meet obligations about groups and counts, after as many passes as they need.
 
@@ -325,13 +332,13 @@ def remove_small_groups(
     """
     require_count_columns(types, obligations)
     _require_numeric_counts(engine, rows, types, obligations)
-    groups = [obliged for obliged in obligations if obliged.code != MIN_COUNT]
+    groups = [obligation for obligation in obligations if obligation.code != MIN_COUNT]
     if len(groups) <= 1:
         return filter_by_count_obligations(engine, rows, types, obligations)
-    passes = PASSES if lasts else 1
+    passes = VIEW_PASSES if for_view else 1
     for _ in range(PASSES_MAX // passes):
         rows = filter_by_count_obligations(engine, rows, types, [*obligations, *groups * (passes - 1)])
-        rows = rows if lasts else engine.create_temp_table(f"select * from {rows} comity_rows")
+        rows = rows if for_view else engine.create_temp_table(f"select * from {rows} comity_rows")
         if not count_rows_below_minimum(engine, rows, types, groups):
             return rows
     raise build_too_many_passes_error()
@@ -342,16 +349,16 @@ def filter_by_count_obligations(
 ) -> str:
     """The rows that are left after one pass of each obligation. Raises: UnwritableError: they lack a column."""
     require_count_columns(types, obligations)
-    names, stays = ", ".join(map(engine.quote_identifier, types)), "comity_stays"
-    while stays in map(any_case, types):
-        stays += "_"
+    names, keep_flag = ", ".join(map(engine.quote_identifier, types)), "comity_stays"
+    while keep_flag in map(fold_case, types):
+        keep_flag += "_"
     persons = map_person_id_columns(obligations)
     for obligation in sorted(obligations, key=lambda obligation: obligation.code != MIN_COUNT):
-        judged = (
-            f"select comity_rows.*, {_build_count_test_sql(engine, types, obligation, persons)} as {stays} from"
+        flagged = (
+            f"select comity_rows.*, {_build_count_test_sql(engine, types, obligation, persons)} as {keep_flag} from"
             f" {rows} comity_rows"
         )
-        rows = f"(select {names} from ({judged}) comity_rows where {stays} = 1)"
+        rows = f"(select {names} from ({flagged}) comity_rows where {keep_flag} = 1)"
     return rows
 
 
@@ -360,19 +367,19 @@ def count_rows_below_minimum(
 ) -> int:
     """The number of rows in small groups, or with low counts."""
     _require_numeric_counts(engine, rows, types, obligations)
-    stays = " * ".join(
-        _build_count_test_sql(engine, types, obliged, map_person_id_columns(obligations))
-        for obliged in obligations
+    keep_flag = " * ".join(
+        _build_count_test_sql(engine, types, obligation, map_person_id_columns(obligations))
+        for obligation in obligations
     )
-    judged = f"(select {stays} as comity_stays from {rows} comity_rows)"
-    return engine.compute_aggregates(judged, ["sum(1 - comity_stays)"])[0]
+    flagged = f"(select {keep_flag} as comity_stays from {rows} comity_rows)"
+    return engine.compute_aggregates(flagged, ["sum(1 - comity_stays)"])[0]
 
 
 def _require_numeric_counts(
     engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[CountObligation]
 ) -> None:
     """Refuse counts that are not numbers. Engines differ in the texts and times that they take for a number."""
-    for name in (obliged.column for obliged in obligations if obliged.code == MIN_COUNT):
+    for name in (obligation.column for obligation in obligations if obligation.code == MIN_COUNT):
         if (kind := engine.get_type_family(types[name])) == "text":
             from comity.steps.enforcement.restriction import cast_to_floats
             from comity.steps.tables.arrow import pa
@@ -384,18 +391,18 @@ def _require_numeric_counts(
 
 
 def _build_count_test_sql(
-    engine: Engine, types: Mapping[str, str], obliged: CountObligation, persons: Mapping[str, str]
+    engine: Engine, types: Mapping[str, str], obligation: CountObligation, persons: Mapping[str, str]
 ) -> str:
     """An expression that is 1 for a row that meets an obligation, and otherwise 0."""
-    if obliged.code == MIN_COUNT:
-        column = _qualify_column(engine, obliged.column)
-        number = f"cast({column} as integer)" if types[obliged.column].lower() == "boolean" else column
+    if obligation.code == MIN_COUNT:
+        column = _qualify_column(engine, obligation.column)
+        number = f"cast({column} as integer)" if types[obligation.column].lower() == "boolean" else column
         # A missing number is no proof that it is enough. Engines take NaN for the largest number.
         most = engine.cast("'infinity'", "fraction")
-        test = f"{engine.cast(number, 'fraction')} between {obliged.least} and {most}"
+        test = f"{engine.cast(number, 'fraction')} between {obligation.minimum} and {most}"
     else:
         keys, tests = list[str](), list[str]()
-        for name in obliged.group_columns:
+        for name in obligation.group_columns:
             column, kind = _qualify_column(engine, name), engine.get_type_family(types[name])
             text = engine.cast(column, "text")
             keys.append(f"{engine.build_exact_match_key_sql(text)}, {column}" if kind == "text" else column)
@@ -404,18 +411,21 @@ def _build_count_test_sql(
         group = ", ".join(keys)
         counts = (
             f"count({_qualify_column(engine, name)}) over (partition by {group})"
-            for name in obliged.group_columns
+            for name in obligation.group_columns
         )
-        test = " and ".join([*(f"{count} >= {obliged.least}" for count in counts), *tests])
-        if obliged.distinct:
+        test = " and ".join([*(f"{count} >= {obligation.minimum}" for count in counts), *tests])
+        if obligation.person_column:
             # Few engines count distinct values in a window. A value's ranks from both ends add up to one more.
-            person, over = _qualify_column(engine, persons[obliged.distinct]), f"over (partition by {group}"
-            ranks = (
-                f"dense_rank() {over} order by {person} {way})"
-                for way in ("asc nulls first", "desc nulls last")
+            person, over = (
+                _qualify_column(engine, persons[obligation.person_column]),
+                f"over (partition by {group}",
             )
-            nobody = f"max(case when {person} is null then 1 else 0 end) {over})"
-            test += f" and {' + '.join(ranks)} - {nobody} > {obliged.least}"
+            ranks = (
+                f"dense_rank() {over} order by {person} {direction})"
+                for direction in ("asc nulls first", "desc nulls last")
+            )
+            has_null = f"max(case when {person} is null then 1 else 0 end) {over})"
+            test += f" and {' + '.join(ranks)} - {has_null} > {obligation.minimum}"
     return f"(case when {test} then 1 else 0 end)"
 
 
@@ -429,5 +439,7 @@ def _build_typed_null_sql(column: str) -> str:
 
 
 def _build_select_sql(engine: Engine, columns: Mapping[str, str], rows: str) -> str:
-    listed = ", ".join(f"{column} as {engine.quote_identifier(name)}" for name, column in columns.items())
-    return f"select {listed} from {rows} comity_rows"
+    select_list = ", ".join(
+        f"{column} as {engine.quote_identifier(name)}" for name, column in columns.items()
+    )
+    return f"select {select_list} from {rows} comity_rows"

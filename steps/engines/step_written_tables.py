@@ -13,11 +13,11 @@ from typing import Final
 
 from comity.node.client import CodedReason, PermittedOutput
 from comity.steps.enforcement.checking import find_permit_violation
-from comity.steps.enforcement.column_names import any_case, find_matching_columns
+from comity.steps.enforcement.column_names import find_matching_columns, fold_case
 from comity.steps.enforcement.export_checks import require_allowlist
-from comity.steps.enforcement.nested_fields import NESTED, find_allowed_flattened_columns
+from comity.steps.enforcement.nested_fields import NESTED_SEPARATOR, find_allowed_flattened_columns
 from comity.steps.enforcement.obligations import (
-    NAMED_MAX,
+    ERROR_COLUMNS_MAX,
     NOT_ENFORCEABLE,
     find_unverifiable_count_obligations,
     has_output_constraints,
@@ -39,12 +39,13 @@ from comity.steps.engines.table import TableName
 from comity.steps.storage.interfaces import MeasuredVersion, mark_older_rows
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error, pluralize
 
-_KEPT: Final = (
+_DATA_NOT_DELETED_NOTICE: Final = (
     "Comity never deletes data that a step writes directly. Change the step so that it omits this data."
     " Before running the step again"
 )
-_BY_NAME: Final = (
-    f"A table named TABLE{NESTED}NAME is treated as a child table unless it belongs to another asset. "
+_CHILD_TABLE_HINT: Final = (
+    f"A table named TABLE{NESTED_SEPARATOR}NAME is treated as a child table unless it belongs to another"
+    " asset. "
 )
 
 
@@ -61,11 +62,11 @@ class TableStateBeforeStep:
     """
 
     has_rows: bool = True
-    filled: Collection[str] | None = None
-    load: str = ""
+    non_empty_columns: Collection[str] | None = None
+    last_load_id: str = ""
     written: Sequence[PartitionFilter] = ()
     other_rows: int | None = None
-    others_fit: bool = False
+    other_rows_comply: bool = False
 
 
 def require_checkable(permitted: PermittedOutput, declared: Collection[str]) -> None:
@@ -76,31 +77,31 @@ def require_checkable(permitted: PermittedOutput, declared: Collection[str]) -> 
             or withholds a column that the step has `declared`.
     """
     require_allowlist(permitted, list(declared))
-    cure = "Give Comity a comity.Query or a DataFrame to write instead"
+    fix = "Give Comity a comity.Query or a DataFrame to write instead"
     if has_value_obligations(permitted) or find_unverifiable_count_obligations(permitted):
-        asked = "; ".join(term.describe() for term in permitted.obligations)
-        why = (
+        obligations_text = "; ".join(obligation.describe() for obligation in permitted.obligations)
+        reason = (
             "The step writes its table directly, and Comity cannot verify these obligations by inspecting"
-            f" the table: {asked}"
+            f" the table: {obligations_text}"
         )
-        raise build_unwritable_error(NOT_ENFORCEABLE, f"{why}.", f"{cure}.", asset=permitted.asset)
+        raise build_unwritable_error(NOT_ENFORCEABLE, f"{reason}.", f"{fix}.", asset=permitted.asset)
     allowed = permitted.filter_allowed_columns(declared)
-    if beyond := ", ".join([repr(name) for name in declared if name not in allowed][:NAMED_MAX]):
-        why = (
+    if disallowed := ", ".join([repr(name) for name in declared if name not in allowed][:ERROR_COLUMNS_MAX]):
+        reason = (
             "The step writes its table directly and declares columns that the permit does not allow:"
-            f" {beyond}"
+            f" {disallowed}"
         )
         raise build_unwritable_error(
-            NOT_ENFORCEABLE, f"{why}.", f"{cure}, or remove those columns.", asset=permitted.asset
+            NOT_ENFORCEABLE, f"{reason}.", f"{fix}, or remove those columns.", asset=permitted.asset
         )
 
 
 def inspect_table_before_step(
     target: ConnectedTable,
     permitted: PermittedOutput,
-    parts: Mapping[str, PartitionFilter],
+    partitions: Mapping[str, PartitionFilter],
     others: Iterable[str] = (),
-    also: Iterable[PartitionFilter] = (),
+    extra_partitions: Iterable[PartitionFilter] = (),
 ) -> TableStateBeforeStep:
     """Check the table that exists.
 
@@ -112,28 +113,30 @@ def inspect_table_before_step(
         UnwritableError: it has more than the permit allows.
         EngineFailedError: the engine fails.
     """
-    engine, written = target.engine, [*parts.values(), *also]
+    engine, written = target.engine, [*partitions.values(), *extra_partitions]
     with _open_inspection_transaction(target, permitted):
         if (name := engine.find_table(target.name)) is None:
-            return TableStateBeforeStep(has_rows=False, written=written, other_rows=0, others_fit=True)
-        _, filled = _check_table_and_children(target, name, permitted, parts, others, only_filled=True)
-        children = () if any(parts.values()) else find_child_tables(engine, name).values()
-        row_sets = (*map(target.build_partition_subquery, parts.values()), *children)
+            return TableStateBeforeStep(has_rows=False, written=written, other_rows=0, other_rows_comply=True)
+        _, non_empty = _check_table_and_children(
+            target, name, permitted, partitions, others, only_non_empty=True
+        )
+        children = () if any(partitions.values()) else find_child_tables(engine, name).values()
+        row_sets = (*map(target.build_partition_subquery, partitions.values()), *children)
         has_rows = any(map(engine.has_rows, row_sets))
         before = TableStateBeforeStep(
-            has_rows, filled, _query_dlt_load_id(engine, target.sql, "max"), written
+            has_rows, non_empty, _query_dlt_load_id(engine, target.sql, "max"), written
         )
         if not all(written):
             return before
         outside = target.build_other_rows_subquery(written, target.sql)
-        fits = _find_row_violation(engine, name, outside, permitted) is None
-        return replace(before, other_rows=engine.count_rows(outside), others_fit=fits)
+        complies = _find_row_violation(engine, name, outside, permitted) is None
+        return replace(before, other_rows=engine.count_rows(outside), other_rows_comply=complies)
 
 
 def inspect_table_after_step(
     target: ConnectedTable,
     permitted: PermittedOutput,
-    parts: Mapping[str, PartitionFilter],
+    partitions: Mapping[str, PartitionFilter],
     subject: str,
     before: TableStateBeforeStep,
     others: Iterable[str] = (),
@@ -155,41 +158,45 @@ def inspect_table_after_step(
         children = find_child_tables(engine, name)
 
         def measure_partition(partition: str) -> MeasuredVersion:
-            belongs = parts[partition]
-            hashes = target.table.digest and bool(belongs or not partition)
-            nested = None if belongs else children
+            partition_filter = partitions[partition]
+            should_hash = target.table.digest and bool(partition_filter or not partition)
+            nested = None if partition_filter else children
             return measure_rows(
                 engine,
-                target.build_partition_subquery(belongs),
+                target.build_partition_subquery(partition_filter),
                 is_applied=False,
-                hashes=hashes,
+                should_hash=should_hash,
                 children=nested,
             )
 
-        contents = {key: measure_partition(key) for key in parts}
-        stored, columns = _check_table_and_children(target, name, permitted, parts, others)
-        _reject_writes_outside_partitions(target, name, permitted, parts, before)
+        contents = {key: measure_partition(key) for key in partitions}
+        stored, columns = _check_table_and_children(target, name, permitted, partitions, others)
+        _reject_writes_outside_partitions(target, name, permitted, partitions, before)
         if (
             has_output_constraints(permitted)
             and not engine.has_snapshots
-            and contents != {key: measure_partition(key) for key in parts}
+            and contents != {key: measure_partition(key) for key in partitions}
         ):
             problem = (
                 f"Comity detected a change to {target} while checking it. Make sure that only one step"
                 " writes to the table at a time."
             )
             raise build_unwritable_error(NOT_ENFORCEABLE, problem)
-        older = [column for column in columns if before.filled is None or column in before.filled]
+        older = [
+            column
+            for column in columns
+            if before.non_empty_columns is None or column in before.non_empty_columns
+        ]
         versions: dict[str, MeasuredVersion] = {}
-        for partition, belongs in parts.items():
+        for partition, partition_filter in partitions.items():
             rows, is_own, content = (
-                target.build_partition_subquery(belongs),
-                bool(belongs) or not partition,
+                target.build_partition_subquery(partition_filter),
+                bool(partition_filter) or not partition,
                 contents[partition],
             )
             # Only the ids of dlt's loads show that all old rows are gone.
             keeps_rows = before.has_rows and (
-                not before.load or _query_dlt_load_id(engine, rows, "min") <= before.load
+                not before.last_load_id or _query_dlt_load_id(engine, rows, "min") <= before.last_load_id
             )
             content = replace(
                 content,
@@ -199,7 +206,7 @@ def inspect_table_after_step(
                 dataset=engine.get_dataset(name),
                 subjects=EngineRows(engine, rows, "written").collect_subjects(subject) if subject else None,
             )
-            versions[partition] = mark_older_rows(content, kept=keeps_rows)
+            versions[partition] = mark_older_rows(content, has_older_rows=keeps_rows)
     for table in stored:
         target.warn(*clear_statistics(table.source, table, permitted))
     return versions
@@ -209,7 +216,7 @@ def _reject_writes_outside_partitions(
     target: ConnectedTable,
     name: TableName,
     permitted: PermittedOutput,
-    parts: Mapping[str, PartitionFilter],
+    partitions: Mapping[str, PartitionFilter],
     before: TableStateBeforeStep,
 ) -> None:
     """Refuse signs that the step has written outside of its partitions. Other runs may write theirs meanwhile.
@@ -217,24 +224,28 @@ def _reject_writes_outside_partitions(
     One sign is an empty partition while the rows outside have become more. The other is that those rows break an
     obligation, if a partition is empty or if they met the obligations before.
     """
-    engine, written = target.engine, before.written or list(parts.values())
+    engine, written = target.engine, before.written or list(partitions.values())
     if not all(written):
         return
     outside = target.build_other_rows_subquery(written, target.sql)
     empty = [
-        key for key, belongs in parts.items() if not engine.has_rows(target.build_partition_subquery(belongs))
+        key
+        for key, partition_filter in partitions.items()
+        if not engine.has_rows(target.build_partition_subquery(partition_filter))
     ]
     check = f"that the partition key matches the values in {', '.join(map(repr, written[0]))}"
     if empty and (count := engine.count_rows(outside)):
-        unseen = f"Partition {empty[0]} has no rows in {target}"
+        empty_message = f"Partition {empty[0]} has no rows in {target}"
         added = 0 if before.other_rows is None else count - before.other_rows
         if added > 0:
-            message = f"{unseen}, but {pluralize(added, 'row')} appeared outside this run's partitions."
+            message = (
+                f"{empty_message}, but {pluralize(added, 'row')} appeared outside this run's partitions."
+            )
             raise build_unwritable_error("partitions_not_mapped", message, f"Check {check}.", rows=added)
-        target.warn(f"{unseen}. If you expected rows, check {check}.")
+        target.warn(f"{empty_message}. If you expected rows, check {check}.")
     # Partitions from before a rule may break it until they are written again.
-    must_fit = bool(empty) or before.others_fit
-    if must_fit and (problem := _find_row_violation(engine, name, outside, permitted)):
+    must_comply = bool(empty) or before.other_rows_comply
+    if must_comply and (problem := _find_row_violation(engine, name, outside, permitted)):
         raise _build_violation_error(problem, f"These rows are outside this run's partitions. Check {check}.")
 
 
@@ -251,30 +262,36 @@ def _open_inspection_transaction(
         raise build_unwritable_error(
             NOT_ENFORCEABLE, problem, "Return a DataFrame instead.", asset=permitted.asset
         )
-    return engine.open_read_transaction(f"Cannot read {target}", hides=is_withholding_data(permitted))
+    return engine.open_read_transaction(f"Cannot read {target}", hide_values=is_withholding_data(permitted))
 
 
-def _query_dlt_load_id(engine: Engine, rows: str, which: str) -> str:
+def _query_dlt_load_id(engine: Engine, rows: str, aggregate: str) -> str:
     """The least or the greatest id of dlt's loads, which are times. It is empty for a row without an id."""
     if engine.can_restrict and (
         names := find_matching_columns(engine.get_column_types(rows), "_dlt_load_id")
     ):
         text = f"coalesce({engine.cast(engine.quote_identifier(names[0]), 'text')}, '')"
-        return str(engine.run(f"select {which}({text}) from {rows} comity_rows")[0][0] or "")
+        return str(engine.run(f"select {aggregate}({text}) from {rows} comity_rows")[0][0] or "")
     return ""
 
 
 def _iter_table_and_children(
-    engine: Engine, name: TableName, others: Iterable[str]
+    engine: Engine, name: TableName, other_tables: Iterable[str]
 ) -> Iterator[tuple[str, TableName]]:
     """Yield a table and each table whose name makes it a child of it, each with its path."""
     yield "", name
-    begins, children = name[-1] + NESTED, find_child_tables(engine, name)
-    alike = sorted(table for table in engine.list_sibling_tables(name) if table.startswith(begins))
-    assets = (other for other in map(any_case, others if alike else ()) if other.startswith(any_case(begins)))
-    taken = tuple(other + NESTED for other in assets)
-    for table in alike:
-        if (path := table.removeprefix(begins)) in children or not any_case(table + NESTED).startswith(taken):
+    prefix, children = name[-1] + NESTED_SEPARATOR, find_child_tables(engine, name)
+    prefixed_tables = sorted(table for table in engine.list_sibling_tables(name) if table.startswith(prefix))
+    assets = (
+        other
+        for other in map(fold_case, other_tables if prefixed_tables else ())
+        if other.startswith(fold_case(prefix))
+    )
+    asset_prefixes = tuple(other + NESTED_SEPARATOR for other in assets)
+    for table in prefixed_tables:
+        if (path := table.removeprefix(prefix)) in children or not fold_case(
+            table + NESTED_SEPARATOR
+        ).startswith(asset_prefixes):
             yield path, (*name[:-1], table)
 
 
@@ -282,14 +299,17 @@ def _check_table_and_children(
     target: ConnectedTable,
     name: TableName,
     permitted: PermittedOutput,
-    parts: Mapping[str, PartitionFilter],
-    others: Iterable[str],
+    partitions: Mapping[str, PartitionFilter],
+    other_tables: Iterable[str],
     *,
-    only_filled: bool = False,
+    only_non_empty: bool = False,
 ) -> tuple[list[_WrittenRows], list[str]]:
     """Check all parts of a table. Returns them, and the columns for the record, or only those that have a value."""
     engine, columns = target.engine, list[str]()
-    children, tables = find_child_tables(engine, name), list(_iter_table_and_children(engine, name, others))
+    children, tables = (
+        find_child_tables(engine, name),
+        list(_iter_table_and_children(engine, name, other_tables)),
+    )
     if (
         has_output_constraints(permitted)
         and len(name) > 1
@@ -306,19 +326,26 @@ def _check_table_and_children(
     stored = [_WrittenRows(engine, table, path) for path, table in tables]
     for rows in stored:
         if problem := find_permit_violation(rows, with_obligations_satisfied(permitted)):
-            hint = "" if rows.path in ("", *children) else _BY_NAME
+            hint = "" if rows.path in ("", *children) else _CHILD_TABLE_HINT
             raise _build_violation_error(problem, hint + _format_column_cleanup_advice(stored, permitted))
         if rows.table[:-1] == name[:-1] and rows.path in ("", *children):
             recorded = rows.get_allowed_columns(permitted)
             columns += map(
-                recorded.__getitem__, rows.list_non_empty_columns(list(recorded)) if only_filled else recorded
+                recorded.__getitem__,
+                rows.list_non_empty_columns(list(recorded)) if only_non_empty else recorded,
             )
-    for belongs in parts.values():
-        where = f" where {target.build_partition_condition(belongs, target.sql)}" if belongs else ""
-        if problem := _find_row_violation(engine, name, target.build_partition_subquery(belongs), permitted):
+    for partition_filter in partitions.values():
+        where = (
+            f" where {target.build_partition_condition(partition_filter, target.sql)}"
+            if partition_filter
+            else ""
+        )
+        if problem := _find_row_violation(
+            engine, name, target.build_partition_subquery(partition_filter), permitted
+        ):
             raise _build_violation_error(
                 problem,
-                f"{_KEPT}, delete the offending rows, or delete all rows with: delete from"
+                f"{_DATA_NOT_DELETED_NOTICE}, delete the offending rows, or delete all rows with: delete from"
                 f" {target.sql}{where}",
             )
     return stored, list(dict.fromkeys(filter(None, columns)))
@@ -340,10 +367,10 @@ def _find_row_violation(
     )
 
 
-def _build_violation_error(problem: CodedReason, cure: str) -> UnwritableError:
+def _build_violation_error(problem: CodedReason, fix: str) -> UnwritableError:
     """The error for data that stay in their table. The codes of staged data would say that they are discarded."""
     code = "column_not_permitted" if problem.code.startswith("staged_") else problem.code
-    return build_unwritable_error(code, problem.message, cure, **problem.parameters)
+    return build_unwritable_error(code, problem.message, fix, **problem.parameters)
 
 
 class _WrittenRows(EngineRows):
@@ -366,20 +393,21 @@ class _WrittenRows(EngineRows):
         )
 
     def get_allowed_columns(self, permitted: PermittedOutput) -> dict[str, str]:
-        return find_allowed_flattened_columns(self.names, self.path, permitted, self.folded)
+        return find_allowed_flattened_columns(self.names, self.path, permitted, self.fold_name)
 
 
 def _format_column_cleanup_advice(stored: Iterable[_WrittenRows], permitted: PermittedOutput) -> str:
     """Name all columns whose values have to go, and the statements that remove them."""
-    places, statements = list[str](), list[str]()
+    locations, statements = list[str](), list[str]()
     for rows in stored:
         if columns := rows.list_columns_to_clear(permitted):
-            places.append(f"{', '.join(map(repr, columns[:NAMED_MAX]))} in {rows.source}")
+            locations.append(f"{', '.join(map(repr, columns[:ERROR_COLUMNS_MAX]))} in {rows.source}")
             statements.append(_build_clear_columns_sql(rows.engine, rows.table, columns))
-    cure = (
-        f"Affected columns: {'; '.join(places)}. {_KEPT}, clear these columns with: {'; '.join(statements)}"
+    fix = (
+        f"Affected columns: {'; '.join(locations)}. {_DATA_NOT_DELETED_NOTICE}, clear these columns with:"
+        f" {'; '.join(statements)}"
     )
-    return cure if places else ""
+    return fix if locations else ""
 
 
 def _find_hidden_rows_reason(engine: Engine, table: TableName) -> str:

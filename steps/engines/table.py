@@ -15,7 +15,7 @@ TableName: TypeAlias = tuple[str, ...]
 
 PARTS_MAX: Final = 3
 """Database, schema and table."""
-ASSET_NAME: Final = "{name}"
+ASSET_NAME_PLACEHOLDER: Final = "{name}"
 _PART: Final = re.compile(r'"((?:[^"]|"")+)"|`((?:[^`]|``)+)`|((?:[\w$]|\{name\})+)')
 _DOTTED: Final = re.compile(rf"(?:{_PART.pattern})(?:\.(?:{_PART.pattern}))*")
 
@@ -71,7 +71,7 @@ class Table:
         parts = self.split_name(str, asset)
         return any(text.lower() == ".".join(parts[begin:]).lower() for begin in range(len(parts)))
 
-    def split_name(self, unquoted: Callable[[str], str], asset: str = ASSET_NAME) -> TableName:
+    def split_name(self, unquoted: Callable[[str], str], asset: str = ASSET_NAME_PLACEHOLDER) -> TableName:
         """The exact parts of the name; none if it is malformed.
 
         Args:
@@ -81,12 +81,18 @@ class Table:
         last = split_asset_name(asset)[-1]
         if not isinstance(self.name, str):
             parts = cast("Sequence[object]", self.name if isinstance(self.name, (tuple, list)) else ())
-            return tuple(part.replace(ASSET_NAME, last) if isinstance(part, str) else "" for part in parts)
+            return tuple(
+                part.replace(ASSET_NAME_PLACEHOLDER, last) if isinstance(part, str) else "" for part in parts
+            )
         return tuple(
-            unquoted(word.replace(ASSET_NAME, last))
-            if word
-            else (quoted.replace('""', '"') or ticked.replace("``", "`")).replace(ASSET_NAME, last)
-            for quoted, ticked, word in (_PART.findall(self.name) if _DOTTED.fullmatch(self.name) else ())
+            unquoted(identifier.replace(ASSET_NAME_PLACEHOLDER, last))
+            if identifier
+            else (quoted.replace('""', '"') or ticked.replace("``", "`")).replace(
+                ASSET_NAME_PLACEHOLDER, last
+            )
+            for quoted, ticked, identifier in (
+                _PART.findall(self.name) if _DOTTED.fullmatch(self.name) else ()
+            )
         )
 
     # Aliases for the names in earlier releases.

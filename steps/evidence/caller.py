@@ -19,7 +19,7 @@ from comity.node.client import StepRequest
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.loaded_files import add_project_modules, is_installed, try_hash_file
 from comity.steps.evidence.measurement import (
-    CELLS,
+    NOTEBOOK_CELLS,
     CodeMeasurement,
     find_code_root,
     is_changed_since,
@@ -29,7 +29,7 @@ from comity.steps.evidence.measurement import (
 from comity.steps.evidence.source_scanner import scan_file
 from comity.steps.evidence.sources import ProjectCode, attach_sources
 
-_LIBRARY: Final = sysconfig.get_path("stdlib")
+_STDLIB_DIR: Final = sysconfig.get_path("stdlib")
 _FORKED_WITHOUT_EXEC: Final = 0x40
 """Linux's flag `PF_FORKNOEXEC`."""
 _first_seen: dict[str, tuple[object, bytes]] = {}
@@ -37,7 +37,7 @@ _first_seen: dict[str, tuple[object, bytes]] = {}
 
 
 def measure_caller(
-    names: Mapping[str, object], root: Path | str | None, loaded: Iterable[str] = ()
+    caller_globals: Mapping[str, object], root: Path | str | None, extra_files: Iterable[str] = ()
 ) -> CodeMeasurement | None:
     """Measure the code of a caller with these global names. None if it has no file and no cells, and no root is named.
 
@@ -47,20 +47,22 @@ def measure_caller(
     Raises:
         ConfigError: as `measure_code`, or the process runs an older text of a file than the disk has.
     """
-    file, ran = names.get("__file__"), names.get(CELLS)
+    file, executed_cells = caller_globals.get("__file__"), caller_globals.get(NOTEBOOK_CELLS)
     main, cells = Path(file) if isinstance(file, str) else None, None
-    if main is None and isinstance(ran, list):
-        cells = list(map(str, cast("list[object]", ran)))
+    if main is None and isinstance(executed_cells, list):
+        cells = list(map(str, cast("list[object]", executed_cells)))
     elif main is None and root is None:
         return None
-    code = measure_code(Path(root) if root is not None else find_code_root(main or Path(CELLS)), cells, main)
-    code = add_project_modules(code, loaded, cells or [])
-    for module in _iter_module_globals(
-        _find_files_edited_since_start(code.get_runnable_paths().union(code.outside))
+    code = measure_code(
+        Path(root) if root is not None else find_code_root(main or Path(NOTEBOOK_CELLS)), cells, main
+    )
+    code = add_project_modules(code, extra_files, cells or [])
+    for module_globals in _iter_module_globals(
+        _find_files_edited_since_start(code.get_runnable_paths().union(code.external_digests))
     ):
-        path = str(module["__file__"])
-        is_checked = _first_seen.get(path) == (module.get("__spec__"), try_hash_file(path))
-        if not is_checked and _is_stale(module, if_in_doubt=False):
+        path = str(module_globals["__file__"])
+        is_checked = _first_seen.get(path) == (module_globals.get("__spec__"), try_hash_file(path))
+        if not is_checked and _is_stale(module_globals, if_in_doubt=False):
             raise _build_stale_code_error(path)
     return code
 
@@ -74,15 +76,21 @@ def _build_stale_code_error(file: str) -> ConfigError:
 
 def measure_running_code(caller: FrameType, root: Path | str | None) -> CodeMeasurement:
     """As `measure_caller`, in a process that may run many steps. Code without a file counts by its byte code."""
-    names: Mapping[str, object] = caller.f_globals
-    file = names.get("__file__")
-    has_text = Path(file).is_file() if isinstance(file, str) else isinstance(names.get(CELLS), list)
-    if not has_text:
+    caller_globals: Mapping[str, object] = caller.f_globals
+    file = caller_globals.get("__file__")
+    has_source = (
+        Path(file).is_file()
+        if isinstance(file, str)
+        else isinstance(caller_globals.get(NOTEBOOK_CELLS), list)
+    )
+    if not has_source:
         outermost = caller
-        while outermost.f_back is not None and outermost.f_back.f_globals is names:
+        while outermost.f_back is not None and outermost.f_back.f_globals is caller_globals:
             outermost = outermost.f_back
-        names = {CELLS: [_serialize_bytecode(outermost.f_code), _serialize_bytecode(caller.f_code)]}
-    code = cast("CodeMeasurement", measure_caller(names, root, _list_running_files(caller)))
+        caller_globals = {
+            NOTEBOOK_CELLS: [_serialize_bytecode(outermost.f_code), _serialize_bytecode(caller.f_code)]
+        }
+    code = cast("CodeMeasurement", measure_caller(caller_globals, root, _list_running_files(caller)))
     _require_modules_unchanged(code)
     return code
 
@@ -92,8 +100,8 @@ def _list_running_files(caller: FrameType) -> set[str]:
     callers = [frame.f_globals for frame, _ in traceback.walk_stack(caller)]
     return {
         file
-        for names in _list_loaded_module_globals() + callers
-        if isinstance(file := names.get("__file__"), str)
+        for module_globals in _list_loaded_module_globals() + callers
+        if isinstance(file := module_globals.get("__file__"), str)
     }
 
 
@@ -108,7 +116,7 @@ def list_calling_files(caller: FrameType, *, past_libraries: bool = False) -> li
         file = str(frame.f_globals.get("__file__"))
         if not Path(file).is_file():
             return [*files, None]
-        is_library = is_installed(file) or file.startswith(_LIBRARY) or not file.endswith(".py")
+        is_library = is_installed(file) or file.startswith(_STDLIB_DIR) or not file.endswith(".py")
         if not is_library or (is_installed(str(package)) and Path(file).is_relative_to(package)) or not files:
             files.append(Path(file).parent.resolve() / Path(file).name)
             if frame.f_code.co_name == "<module>":
@@ -119,28 +127,32 @@ def list_calling_files(caller: FrameType, *, past_libraries: bool = False) -> li
 
 
 def attach_step_source(
-    form: StepRequest, measured: CodeMeasurement, caller: FrameType
+    request: StepRequest, measurement: CodeMeasurement, caller: FrameType
 ) -> tuple[StepRequest, CodeMeasurement]:
     """Add the source of a step. Its entry is the nearest calling file that names all outputs, or else the outermost.
 
     There is none if that code has no file, cannot be read, or is not the code that this process has loaded.
     """
-    files, outputs = list_calling_files(caller, past_libraries=True), {out.asset for out in form.outputs}
+    files, outputs = list_calling_files(caller, past_libraries=True), {out.asset for out in request.outputs}
     with contextlib.suppress(ConfigError, OSError):
         entry = next((f for f in files if f and outputs.issubset(scan_file(str(f)).strings)), files[-1])
         if entry is not None:
-            code, inner = ProjectCode(entry), map(str, files[: files.index(entry)])
-            own = code.collect_dependencies([code.entry, *(file for file in inner if not is_installed(file))])
-            if not _may_be_stale(own | code.shared_files):
-                return attach_sources(form, measured, dict.fromkeys(outputs, code.build_source(own)))
-    return form, measured
+            code, inner_files = ProjectCode(entry), map(str, files[: files.index(entry)])
+            source_files = code.collect_dependencies(
+                [code.entry, *(file for file in inner_files if not is_installed(file))]
+            )
+            if not _may_be_stale(source_files | code.shared_files):
+                return attach_sources(
+                    request, measurement, dict.fromkeys(outputs, code.build_source(source_files))
+                )
+    return request, measurement
 
 
 def _may_be_stale(files: Iterable[str]) -> bool:
     """Whether there is any sign that the process runs an older text of one of these files."""
     return any(
-        _is_stale(names, if_in_doubt=True)
-        for names in _iter_module_globals(_find_files_edited_since_start(files))
+        _is_stale(module_globals, if_in_doubt=True)
+        for module_globals in _iter_module_globals(_find_files_edited_since_start(files))
     )
 
 
@@ -150,10 +162,10 @@ def _find_files_edited_since_start(files: Iterable[str]) -> list[str]:
     ]
 
 
-def _is_stale(names: Mapping[str, object], *, if_in_doubt: bool) -> bool:
+def _is_stale(module_globals: Mapping[str, object], *, if_in_doubt: bool) -> bool:
     from comity.steps.evidence.stale_modules import is_module_stale
 
-    return is_module_stale(names, if_in_doubt=if_in_doubt)
+    return is_module_stale(module_globals, if_in_doubt=if_in_doubt)
 
 
 @functools.cache
@@ -172,17 +184,17 @@ def _get_interpreter_start_ns() -> int:
 
 def _iter_module_globals(files: list[str]) -> Iterator[Mapping[str, object]]:
     """The global names of the modules and callers that were loaded from some files."""
-    places = set(map(os.path.realpath, files))
-    if not places:
+    real_paths = set(map(os.path.realpath, files))
+    if not real_paths:
         return
-    file_names = {place.rpartition(os.sep)[2] for place in files}
+    file_names = {path.rpartition(os.sep)[2] for path in files}
     callers = [frame.f_globals for frame, _ in traceback.walk_stack(inspect.currentframe())]
-    for names in _list_loaded_module_globals() + callers:
-        file = names.get("__file__")
+    for module_globals in _list_loaded_module_globals() + callers:
+        file = module_globals.get("__file__")
         if not isinstance(file, str) or file.rpartition(os.sep)[2] not in file_names:
             continue
-        if os.path.realpath(file) in places:
-            yield names
+        if os.path.realpath(file) in real_paths:
+            yield module_globals
 
 
 def _list_loaded_module_globals() -> list[Mapping[str, object]]:
@@ -208,14 +220,16 @@ def _format_constant(value: Any) -> str:
 
 def _require_modules_unchanged(code: CodeMeasurement) -> None:
     """Check that no loaded module of the code was edited since an earlier step, unless it was loaded again."""
-    below = f"{code.root.resolve()}{os.sep}"
-    for names in _list_loaded_module_globals():
-        file = names.get("__file__")
+    root_prefix = f"{code.root.resolve()}{os.sep}"
+    for module_globals in _list_loaded_module_globals():
+        file = module_globals.get("__file__")
         if not isinstance(file, str) or is_installed(file):
             continue
-        if resolve_parent_symlinks(file) not in code.outside and not os.path.realpath(file).startswith(below):
+        if resolve_parent_symlinks(file) not in code.external_digests and not os.path.realpath(
+            file
+        ).startswith(root_prefix):
             continue
-        spec, digest = names.get("__spec__"), try_hash_file(file)
+        spec, digest = module_globals.get("__spec__"), try_hash_file(file)
         spec_before, digest_before = _first_seen.get(file, (spec, digest))
         if spec is spec_before and digest != digest_before:
             raise _build_stale_code_error(file)

@@ -21,13 +21,13 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from comity.protocol.decision_inputs.evidence import QUOTED_BYTES_MAX, Hardware, HardwareEvidence
+from comity.protocol.decision_inputs.evidence import HARDWARE_EVIDENCE_BYTES_MAX, Hardware, HardwareEvidence
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.encoding import encode
 from comity.steps.evidence.tpm import Tpm, read_with_deadline
 
-PROGRAM_S: Final = 60.0
-REPORTS: Final = "/sys/kernel/config/tsm/report"
+PROGRAM_TIMEOUT_S: Final = 60.0
+TSM_REPORT_DIR: Final = "/sys/kernel/config/tsm/report"
 EVENT_LOG: Final = Path("/sys/firmware/acpi/tables/data/CCEL")
 PROVIDERS: Final = {"snp": "sev_guest", "tdx": "tdx_guest"}
 DIGEST_BYTES: Final = {0x4: 20, 0xB: 32, 0xC: 48, 0xD: 64, 0x12: 32}
@@ -48,15 +48,17 @@ class AttestationDevice(Protocol):
 
 def parse_attester(text: str, certificate: str = "") -> AttestationDevice:
     """The device that COMITY_ATTESTER names, unopened. `certificate` is the file of `COMITY_TPM_CERTIFICATE`."""
-    kind, colon, place = text.strip().partition(":")
-    if kind == "tpm2" and (place or not colon):
-        return Tpm(Path(place or "/dev/tpmrm0"), certificate_file=Path(certificate) if certificate else None)
-    if kind in ("snp", "tdx") and place and Path(place).is_file():
-        return ProgramDevice("snp" if kind == "snp" else "tdx", place)
-    if kind in ("snp", "tdx") and (place or not colon):
-        return ConfigfsTsmDevice("snp" if kind == "snp" else "tdx", Path(place or REPORTS))
-    if kind in ("nitro", "snp_vtpm") and place:
-        return ProgramDevice("nitro" if kind == "nitro" else "snp_vtpm", place)
+    kind, colon, location = text.strip().partition(":")
+    if kind == "tpm2" and (location or not colon):
+        return Tpm(
+            Path(location or "/dev/tpmrm0"), certificate_file=Path(certificate) if certificate else None
+        )
+    if kind in ("snp", "tdx") and location and Path(location).is_file():
+        return ProgramDevice("snp" if kind == "snp" else "tdx", location)
+    if kind in ("snp", "tdx") and (location or not colon):
+        return ConfigfsTsmDevice("snp" if kind == "snp" else "tdx", Path(location or TSM_REPORT_DIR))
+    if kind in ("nitro", "snp_vtpm") and location:
+        return ProgramDevice("nitro" if kind == "nitro" else "snp_vtpm", location)
     raise ConfigError(
         f"Invalid COMITY_ATTESTER value {text!r}. Set it to tpm2, snp, or tdx (each with an optional :PATH),"
         " or to nitro:PROGRAM, snp_vtpm:PROGRAM, snp:PROGRAM, or tdx:PROGRAM."
@@ -77,7 +79,7 @@ class ConfigfsTsmDevice:
         try:
             entry = Path(tempfile.mkdtemp(prefix="comity-", dir=self.folder))
             try:
-                quoted = self._request_report(entry, nonce)
+                evidence = self._request_report(entry, nonce)
             finally:
                 with suppress(OSError):
                     entry.rmdir()
@@ -88,9 +90,10 @@ class ConfigfsTsmDevice:
                 f" {PROVIDERS[self.kind]} module, a mounted configfs, and root privileges. To run as another"
                 f" user, specify a privileged helper program with COMITY_ATTESTER={self.kind}:PROGRAM."
             ) from error
-        logged = replace(quoted, event_log=_read_event_log()) if self.kind == "tdx" else quoted
+        evidence_with_log = replace(evidence, event_log=_read_event_log()) if self.kind == "tdx" else evidence
         return _validate_evidence_size(
-            logged if len(encode(logged)) <= QUOTED_BYTES_MAX else quoted, self.folder
+            evidence_with_log if len(encode(evidence_with_log)) <= HARDWARE_EVIDENCE_BYTES_MAX else evidence,
+            self.folder,
         )
 
     def _request_report(self, entry: Path, nonce: bytes) -> HardwareEvidence:
@@ -121,7 +124,7 @@ class ConfigfsTsmDevice:
 
 def _read_limited(path: Path) -> bytes:
     with path.open("rb") as file:
-        return file.read(QUOTED_BYTES_MAX + 1)
+        return file.read(HARDWARE_EVIDENCE_BYTES_MAX + 1)
 
 
 def _parse_certificate_table(table: bytes) -> tuple[bytes, ...]:
@@ -169,31 +172,31 @@ class ProgramDevice:
             raise ConfigError(
                 f"The COMITY_ATTESTER program {self.program} returned no evidence: {reason}. The program"
                 " must accept the hex-encoded nonce as its only argument, print the evidence, and exit with"
-                f" status 0 within {PROGRAM_S:g} s."
+                f" status 0 within {PROGRAM_TIMEOUT_S:g} s."
             ) from error
 
     def _run_program(self, nonce: bytes) -> bytes:
-        deadline, printed, words = time.monotonic() + PROGRAM_S, b"", [self.program, nonce.hex()]
-        child = subprocess.Popen(words, stdin=DEVNULL, stdout=PIPE, process_group=0)  # noqa: S603
+        deadline, output, argv = time.monotonic() + PROGRAM_TIMEOUT_S, b"", [self.program, nonce.hex()]
+        child = subprocess.Popen(argv, stdin=DEVNULL, stdout=PIPE, process_group=0)  # noqa: S603
         with child:
             try:
                 while child.stdout and (
-                    more := read_with_deadline(deadline, child.stdout.fileno(), QUOTED_BYTES_MAX)
+                    chunk := read_with_deadline(deadline, child.stdout.fileno(), HARDWARE_EVIDENCE_BYTES_MAX)
                 ):
-                    if len(printed := printed + more) > QUOTED_BYTES_MAX:
-                        return printed
+                    if len(output := output + chunk) > HARDWARE_EVIDENCE_BYTES_MAX:
+                        return output
                 if status := child.wait(deadline - time.monotonic()):
                     raise OSError(errno.EIO, f"it exited with status {status}")
-                return printed
+                return output
             finally:
                 if child.returncode is None:
                     os.killpg(child.pid, signal.SIGKILL)
 
 
-def _validate_evidence_size(quoted: HardwareEvidence, source: Path | str) -> HardwareEvidence:
-    if not quoted.report or len(encode(quoted)) > QUOTED_BYTES_MAX:
-        problem = f"exceeds {QUOTED_BYTES_MAX} bytes" if quoted.report else "is empty"
+def _validate_evidence_size(evidence: HardwareEvidence, source: Path | str) -> HardwareEvidence:
+    if not evidence.report or len(encode(evidence)) > HARDWARE_EVIDENCE_BYTES_MAX:
+        problem = f"exceeds {HARDWARE_EVIDENCE_BYTES_MAX} bytes" if evidence.report else "is empty"
         raise ConfigError(
             f"The evidence from {source} {problem}. Check that COMITY_ATTESTER points to the right source."
         )
-    return quoted
+    return evidence

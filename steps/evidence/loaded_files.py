@@ -18,7 +18,7 @@ from comity.node.client import CodedReason
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.code_files import cache_until_changed
 from comity.steps.evidence.measurement import (
-    COARSE_NS,
+    FILE_CLOCK_LAG_NS,
     FILES_MAX,
     CodeMeasurement,
     get_loaded_module_files,
@@ -31,15 +31,15 @@ from comity.steps.evidence.measurement import (
 from comity.steps.evidence.source_scanner import FILE_BYTES_MAX, ScannedFile, scan_file, scan_notebook_cells
 from comity.steps.tables.formats import UnwritableError
 
-AGAIN_S: Final = 1.0
+CHECK_INTERVAL_S: Final = 1.0
 """The least time between two looks of one step, which may write thousands of outputs. One takes milliseconds."""
-_INSTALLED: Final = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
-_LIBRARIES: Final = tuple(
+_INSTALL_DIRS: Final = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
+_LIBRARY_DIRS: Final = tuple(
     f"{folder}{os.sep}"
     for folder in (sysconfig.get_path("stdlib"), Path(os.__file__).parent, Path(__file__).parents[2])
 )
 """The standard library, and Comity if it runs from a clone."""
-_remembered_digest: Final = cache_until_changed(hash_file)
+_hash_file_cached: Final = cache_until_changed(hash_file)
 
 
 class LoadedFileMonitor:
@@ -50,16 +50,21 @@ class LoadedFileMonitor:
     """
 
     def __init__(self) -> None:
-        self._since_ns = get_process_distributions().taken_from_ns or time.time_ns() - COARSE_NS
-        self._looked_at, self._found = -AGAIN_S, ""
-        _, others = _split_installed_files(get_loaded_module_files())
-        self._digests = {path: digest for path in others if (digest := try_hash_file(path))}
+        self._since_ns = (
+            get_process_distributions().parent_measured_at_ns or time.time_ns() - FILE_CLOCK_LAG_NS
+        )
+        self._checked_at, self._changed_file = -CHECK_INTERVAL_S, ""
+        _, other_files = _split_installed_files(get_loaded_module_files())
+        self._digests = {path: digest for path in other_files if (digest := try_hash_file(path))}
 
     def find_changed_file(self) -> str:
         """A loaded file that was changed or removed since the beginning, or "". Raises as `measure_distributions`."""
-        if not self._found and time.monotonic() - self._looked_at >= AGAIN_S:
-            self._found, self._looked_at = min(self._iter_changed_files(), default=""), time.monotonic()
-        return self._found
+        if not self._changed_file and time.monotonic() - self._checked_at >= CHECK_INTERVAL_S:
+            self._changed_file, self._checked_at = (
+                min(self._iter_changed_files(), default=""),
+                time.monotonic(),
+            )
+        return self._changed_file
 
     def _iter_changed_files(self) -> Iterator[str]:
         yield from (path for path, digest in self._digests.items() if try_hash_file(path) != digest)
@@ -71,14 +76,16 @@ class LoadedFileMonitor:
             yield from touched
 
 
-def require_code_unchanged(code: CodeMeasurement, loaded: LoadedFileMonitor | None) -> None:
+def require_code_unchanged(code: CodeMeasurement, monitor: LoadedFileMonitor | None) -> None:
     """Raise `UnwritableError` unless the measured code is the code that will run or, with `loaded`, that has run."""
     try:
-        if changed := code.find_changed_file(ran=loaded is not None):
-            raise ConfigError(f"{changed} was modified after the definitions were loaded from {code.root}.")
-        if loaded is not None and (changed := loaded.find_changed_file()):
+        if changed_file := code.find_changed_file(after_run=monitor is not None):
             raise ConfigError(
-                f"{changed}, which this process had loaded, was modified while the step was running."
+                f"{changed_file} was modified after the definitions were loaded from {code.root}."
+            )
+        if monitor is not None and (changed_file := monitor.find_changed_file()):
+            raise ConfigError(
+                f"{changed_file}, which this process had loaded, was modified while the step was running."
             )
     except ConfigError as exc:
         raise UnwritableError(CodedReason("context_drifted", message=str(exc))) from exc
@@ -92,18 +99,20 @@ def _split_installed_files(paths: frozenset[str]) -> tuple[list[str], list[str]]
 
 
 def is_installed(path: str) -> bool:
-    return _INSTALLED[0] in path or _INSTALLED[1] in path
+    return _INSTALL_DIRS[0] in path or _INSTALL_DIRS[1] in path
 
 
 def try_hash_file(path: str) -> bytes:
     """The digest of a file; empty if it cannot be read."""
     try:
-        return _remembered_digest(path)
+        return _hash_file_cached(path)
     except OSError:
         return b""
 
 
-def add_project_modules(code: CodeMeasurement, loaded: Iterable[str], cells: list[str]) -> CodeMeasurement:
+def add_project_modules(
+    code: CodeMeasurement, loaded_files: Iterable[str], cells: list[str]
+) -> CodeMeasurement:
     """Add the project's modules among some loaded files, and all that the code imports, wherever they lie.
 
     Imports are read from the text. So a module that a function imports counts before and after its first call.
@@ -111,21 +120,21 @@ def add_project_modules(code: CodeMeasurement, loaded: Iterable[str], cells: lis
     Raises:
         ConfigError: a file cannot be read, or there are too many.
     """
-    files, inside = set[str](), code.get_runnable_paths()
+    files, files_under_root = set[str](), code.get_runnable_paths()
     try:
-        new = (
-            inside
-            | _filter_project_files(loaded)
+        new_files = (
+            files_under_root
+            | _filter_project_files(loaded_files)
             | _filter_project_files(_iter_imported_files(scan_notebook_cells(cells), code.root / "cells"))
         )
-        while new and len(files) <= FILES_MAX:
-            files |= new
-            new = {
-                file for path in new if path.endswith(".py") for file in _find_project_imports(path)
+        while new_files and len(files) <= FILES_MAX:
+            files |= new_files
+            new_files = {
+                file for path in new_files if path.endswith(".py") for file in _find_project_imports(path)
             } - files
     except OSError as exc:
         raise ConfigError(f"Cannot hash the code imported by {code.root}: {exc}") from exc
-    return code.with_external_files(files - inside) if files != inside else code
+    return code.with_external_files(files - files_under_root) if files != files_under_root else code
 
 
 def _find_project_imports(path: str) -> set[str]:
@@ -134,17 +143,20 @@ def _find_project_imports(path: str) -> set[str]:
     return _filter_project_files(_iter_imported_files(scan_file(path), Path(path)))
 
 
-def _iter_imported_files(text: ScannedFile, file: Path) -> Iterator[str]:
+def _iter_imported_files(scanned_file: ScannedFile, file: Path) -> Iterator[str]:
     """The files that a text imports. If it computes imports or changes `sys.path`, its strings are tried too."""
-    names = {f"{module.removesuffix('.')}.{name}" for module, name, _ in text.imports}
-    is_computed, places = "*.py" in text.paths, list[str]()
-    if is_computed or "sys.path" in text.code:
+    names = {f"{module.removesuffix('.')}.{name}" for module, name, _ in scanned_file.imports}
+    has_dynamic_imports, candidate_paths = "*.py" in scanned_file.paths, list[str]()
+    if has_dynamic_imports or "sys.path" in scanned_file.code:
         bases = list(map(str, file.parents[:2]))
-        places = [os.path.join(base, path) for base in bases for path in sorted(text.paths)]  # noqa: PTH118
-    if is_computed:
-        names.update(path for path in text.paths if path.replace(".", "_").isidentifier())
-        yield from filter(os.path.isfile, (place for place in places if place.endswith(".py")))
-    added = list(filter(os.path.isdir, places)) if "sys.path" in text.code else []
+        candidate_paths = [os.path.join(base, path) for base in bases for path in sorted(scanned_file.paths)]  # noqa: PTH118
+    if has_dynamic_imports:
+        names.update(path for path in scanned_file.paths if path.replace(".", "_").isidentifier())
+        yield from filter(
+            os.path.isfile,
+            (candidate_path for candidate_path in candidate_paths if candidate_path.endswith(".py")),
+        )
+    added_folders = list(filter(os.path.isdir, candidate_paths)) if "sys.path" in scanned_file.code else []
     for name in names:
         parts, dots = name.strip(".").split("."), len(name) - len(name.lstrip("."))
         if dots:
@@ -155,7 +167,7 @@ def _iter_imported_files(text: ScannedFile, file: Path) -> Iterator[str]:
                 yield from (
                     origin,
                     *_iter_module_path_files(folders, parts[1:]),
-                    *_iter_module_path_files(added, parts),
+                    *_iter_module_path_files(added_folders, parts),
                 )
 
 
@@ -163,8 +175,8 @@ def _locate_top_level_module(name: str) -> tuple[str, list[str]]:
     """The file of a module, and its folders if it is a package. Nothing is imported."""
     with contextlib.suppress(AttributeError, ImportError, TypeError, ValueError):
         if name in sys.modules:
-            names = object.__getattribute__(sys.modules[name], "__dict__")
-            return str(names.get("__file__")), list(names.get("__path__") or ())
+            module_globals = object.__getattribute__(sys.modules[name], "__dict__")
+            return str(module_globals.get("__file__")), list(module_globals.get("__path__") or ())
         if spec := importlib.util.find_spec(name):
             return spec.origin or "", list(spec.submodule_search_locations or ())
     return "", []
@@ -181,17 +193,19 @@ def _iter_module_path_files(folders: list[str], parts: list[str]) -> Iterator[st
 
 def _filter_project_files(modules: Iterable[str]) -> set[str]:
     """The files of the modules that belong to no library. An archive stands for the modules in it."""
-    own = (
+    project_files = (
         Path(file)
         for file in set(modules)
         if file.endswith((".py", ".pyc", ".so")) and not _is_library_file(file)
     )
-    files = (file if file.is_file() else next(filter(Path.is_file, file.parents), None) for file in own)
+    files = (
+        file if file.is_file() else next(filter(Path.is_file, file.parents), None) for file in project_files
+    )
     return {resolve_parent_symlinks(str(file)) for file in files if file is not None}
 
 
 def _is_library_file(file: str) -> bool:
-    if is_installed(file) or file.startswith(_LIBRARIES):
+    if is_installed(file) or file.startswith(_LIBRARY_DIRS):
         return True
     return any(
         file in _list_installed_files(folder)

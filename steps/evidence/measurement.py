@@ -54,29 +54,29 @@ LOCK_FILES: Final = (
 )  # fmt: skip
 IMAGE_VARIABLE: Final = "COMITY_IMAGE"
 """Environment variable: the container image that the step runs in, in the form `NAME@sha256:HEX`."""
-MEASURED_VARIABLE: Final = "COMITY_MEASURED"
+MEASUREMENT_VARIABLE: Final = "COMITY_MEASURED"
 """Passes a measurement on to child processes. Users do not set it."""
-MEASURED_NS_MAX: Final = 300 * 10**9
+MEASUREMENT_AGE_NS_MAX: Final = 300 * 10**9
 """The age up to which a step takes over the measurement of its run. A process that starts runs may live for days."""
-COARSE_NS: Final = 20_000_000
+FILE_CLOCK_LAG_NS: Final = 20_000_000
 """The times of files come from a clock that lags by up to some milliseconds."""
 
-CELLS: Final = "In"
+NOTEBOOK_CELLS: Final = "In"
 """The name of a notebook's cells among the files, and in the names of IPython. No Python file has this name."""
-_INSTALLED_CODE: Final = (".py", ".so", ".pth", ".pyd")
-_COMPUTED: Final = frozenset(
+_INSTALLED_CODE_SUFFIXES: Final = (".py", ".so", ".pth", ".pyd")
+_DYNAMIC_LOAD_TOKENS: Final = frozenset(
     b"__import__ exec import_module pkgutil runpy spec_from_file_location sh bash".split()
 )
 """Code with such a word may run files that it does not mention."""
-_NEW_PROCESSES: Final = frozenset(
+_SUBPROCESS_TOKENS: Final = frozenset(
     b"PipesSubprocessClient ProcessPoolExecutor dask joblib multiprocessing ray subprocess".split()
 )
 """Code with such a word may start processes, which read the files again that this process has loaded."""
-_PIECE_BYTES: Final = 65_536
+_CHUNK_BYTES: Final = 65_536
 _METADATA_FILES: Final = ("METADATA", "entry_points.txt")
-_BETWEEN: Final = bytes(byte for byte in range(128) if not chr(byte).isalnum() and byte != ord("_"))
+_TOKEN_SEPARATORS: Final = bytes(byte for byte in range(128) if not chr(byte).isalnum() and byte != ord("_"))
 """Characters that are no part of a word of code."""
-_TO_SPACES: Final = bytes.maketrans(_BETWEEN, b" " * len(_BETWEEN))
+_TO_SPACES: Final = bytes.maketrans(_TOKEN_SEPARATORS, b" " * len(_TOKEN_SEPARATORS))
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,60 +90,69 @@ class CodeMeasurement:
     digest: str
     files: int
     cells: str = ""
-    whole: tuple[str, int] | None = field(default=None, compare=False)
+    all_files_summary: tuple[str, int] | None = field(default=None, compare=False)
     """The same of all Python files there, as evidence names them. None: these are all."""
-    _loaded: frozenset[str] = field(default=frozenset(), compare=False)
+    _loaded_files: frozenset[str] = field(default=frozenset(), compare=False)
     """The files that this process had loaded, and does not read again."""
-    _words: frozenset[bytes] = field(default=frozenset(), compare=False)
+    _tokens: frozenset[bytes] = field(default=frozenset(), compare=False)
     """The words of these files, and of the cells."""
-    _later: Mapping[str, bytes] = field(default_factory=dict[str, bytes], compare=False)
+    _unloaded_digests: Mapping[str, bytes] = field(default_factory=dict[str, bytes], compare=False)
     """The digests of the other files, which may be read later."""
-    sources: Sequence[Callable[[], str]] = field(default=(), compare=False)
+    source_checks: Sequence[Callable[[], str]] = field(default=(), compare=False)
     """For each source of a step's outputs, a function that gives a file which has changed."""
-    outside: Mapping[str, bytes] = field(default_factory=dict[str, bytes], compare=False)
+    external_digests: Mapping[str, bytes] = field(default_factory=dict[str, bytes], compare=False)
     """The digests of the project's further files, such as those of `PYTHONPATH`, by their real paths."""
-    _outside_later: frozenset[str] = field(default=frozenset(), compare=False)
+    _unloaded_external_files: frozenset[str] = field(default=frozenset(), compare=False)
     """Those of them that may be read later."""
 
     def get_runnable_paths(self) -> set[str]:
         """The files below the root that may run."""
         root = os.path.realpath(self.root).rstrip(os.sep)
-        return {f"{root}/{name}" for name in self._loaded.union(self._later)}
+        return {f"{root}/{name}" for name in self._loaded_files.union(self._unloaded_digests)}
 
     def with_external_files(self, paths: set[str]) -> CodeMeasurement:
         """Add further files. The digest names no file's place, which differs between hosts."""
         rows = _hash_files(Path(os.sep), map(Path, paths | self.get_runnable_paths()), set())
         digests = {os.sep + name: digest for name, digest in rows.items()}
-        named = {(_get_package_relative_path(Path(path)), digest) for path, digest in digests.items()}
-        listed = sorted(named | {(CELLS, bytes.fromhex(self.cells))})
+        named_digests = {(_get_package_relative_path(Path(path)), digest) for path, digest in digests.items()}
+        entries = sorted(named_digests | {(NOTEBOOK_CELLS, bytes.fromhex(self.cells))})
         return replace(
             self,
-            digest=_hash_rows(CODE_DOMAIN, "modules", [[name, digest] for name, digest in listed]),
+            digest=_hash_rows(CODE_DOMAIN, "modules", [[name, digest] for name, digest in entries]),
             files=self.files + len(paths),
-            outside={path: digests[path] for path in paths},
-            _outside_later=frozenset(paths - _filter_loaded_files(paths)),
+            external_digests={path: digests[path] for path in paths},
+            _unloaded_external_files=frozenset(paths - _filter_loaded_files(paths)),
         )
 
-    def find_changed_file(self, *, ran: bool = False) -> str:
+    def find_changed_file(self, *, after_run: bool = False) -> str:
         """A file that may run from now on, and that was changed, added or removed since the measurement; else empty.
 
         With `ran`, only files count that may have run since the measurement. Raises as `measure_code`.
         """
-        words, loaded = set(self._words), _find_loaded_files(self.root, None)
-        now = _hash_mentioned_files(
-            self.root, find_code_files(self.root, loaded.union(self._later)), self._loaded, words
+        tokens, loaded = set(self._tokens), _find_loaded_files(self.root, None)
+        current_digests = _hash_mentioned_files(
+            self.root,
+            find_code_files(self.root, loaded.union(self._unloaded_digests)),
+            self._loaded_files,
+            tokens,
         )
-        changed = {name for name, _ in now.items() ^ self._later.items()}
-        if ran and not words & (_COMPUTED | _NEW_PROCESSES):
-            changed = {name for name in changed if name in loaded or not name.endswith(PYTHON_SUFFIX)}
-        for path in _filter_loaded_files(self._outside_later) if ran else self._outside_later:
-            if self.outside[path] not in _hash_files(self.root, [Path(path)], set()).values():
-                changed.add(path)
-        return min(changed, default="") or self.find_changed_source_file()
+        changed_files = {name for name, _ in current_digests.items() ^ self._unloaded_digests.items()}
+        if after_run and not tokens & (_DYNAMIC_LOAD_TOKENS | _SUBPROCESS_TOKENS):
+            changed_files = {
+                name for name in changed_files if name in loaded or not name.endswith(PYTHON_SUFFIX)
+            }
+        for path in (
+            _filter_loaded_files(self._unloaded_external_files)
+            if after_run
+            else self._unloaded_external_files
+        ):
+            if self.external_digests[path] not in _hash_files(self.root, [Path(path)], set()).values():
+                changed_files.add(path)
+        return min(changed_files, default="") or self.find_changed_source_file()
 
     def find_changed_source_file(self) -> str:
         """A file of the outputs' sources that was changed, added or removed; else empty."""
-        return max((changed_file() for changed_file in self.sources), default="")
+        return max((changed_file() for changed_file in self.source_checks), default="")
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,14 +161,14 @@ class DistributionsMeasurement:
 
     digest: str
     count: int
-    taken_from_ns: int | None = field(default=None, compare=False)
+    parent_measured_at_ns: int | None = field(default=None, compare=False)
     """When another process measured them; None if this process did."""
 
 
-_taken_over: list[DistributionsMeasurement] = []
+_inherited_measurement: list[DistributionsMeasurement] = []
 """The measurement of the run's process, if this process has taken it over."""
 _last_modules: tuple[list[object], frozenset[str]] = [], frozenset()
-"""The modules that `module_files` saw last, and their files."""
+"""The modules that `get_loaded_module_files` saw last, and their files."""
 
 
 def find_code_root(definitions: Path) -> Path:
@@ -220,18 +229,22 @@ def measure_code(root: Path, cells: Sequence[str] | None = None, main: Path | No
     loaded = _find_loaded_files(root, main)
     files = find_code_files(root, loaded)
     loaded = loaded.intersection(files)
-    words = set(_COMPUTED) if not loaded and not cells else _tokenize("\n".join(cells or ()).encode())
-    digests = _hash_files(root, [files[name] for name in loaded], words)
-    if words & _NEW_PROCESSES:
-        words.update(*(_tokenize_file_name(root, files[name]) for name in loaded))
+    tokens = (
+        set(_DYNAMIC_LOAD_TOKENS) if not loaded and not cells else _tokenize("\n".join(cells or ()).encode())
+    )
+    digests = _hash_files(root, [files[name] for name in loaded], tokens)
+    if tokens & _SUBPROCESS_TOKENS:
+        tokens.update(*(_tokenize_file_name(root, files[name]) for name in loaded))
         loaded = frozenset[str]()
-    known = frozenset(words)
-    later = _hash_mentioned_files(root, files, loaded, words)
+    loaded_tokens = frozenset(tokens)
+    unloaded_digests = _hash_mentioned_files(root, files, loaded, tokens)
     cells_digest = measure_cells(cells) if cells is not None else ""
-    beside = {CELLS: bytes.fromhex(cells_digest)} if cells_digest else {}
-    used = _compute_digest_and_count({**digests, **later, **beside})
-    whole = _compute_digest_and_count({**_hash_files(root, files.values(), None), **beside})
-    return CodeMeasurement(root, *used, cells_digest, whole, loaded, known, later)
+    cells_entry = {NOTEBOOK_CELLS: bytes.fromhex(cells_digest)} if cells_digest else {}
+    runnable_summary = _compute_digest_and_count({**digests, **unloaded_digests, **cells_entry})
+    all_files_summary = _compute_digest_and_count({**_hash_files(root, files.values(), None), **cells_entry})
+    return CodeMeasurement(
+        root, *runnable_summary, cells_digest, all_files_summary, loaded, loaded_tokens, unloaded_digests
+    )
 
 
 def _compute_digest_and_count(files: Mapping[str, bytes]) -> tuple[str, int]:
@@ -244,40 +257,40 @@ def measure_cells(cells: Iterable[str]) -> str:
 
 
 def hash_code_files(
-    paths: Iterable[Path], root: Path, what: str, advice: str, words: set[bytes] | None = None
+    paths: Iterable[Path], root: Path, description: str, advice: str, tokens: set[bytes] | None = None
 ) -> list[list[str | bytes]]:
     """Hash files of code. Returns the path from `root` and the digest of each, sorted by path. Adds to `words`.
 
     Raises:
         ConfigError: a file cannot be read, or there are more files or bytes than code has. Then `advice` helps.
     """
-    listed: dict[str, bytes] = {}
+    entries: dict[str, bytes] = {}
     size = 0
     try:
         for path in paths:
             name = os.path.relpath(path, root)
-            if name in listed:
+            if name in entries:
                 continue
             # The size is known before the file is read, because a folder of code may hold large data files.
             size += path.stat().st_size
-            if len(listed) >= FILES_MAX or size > BYTES_MAX:
+            if len(entries) >= FILES_MAX or size > BYTES_MAX:
                 limits = f"{FILES_MAX} files or {BYTES_MAX} bytes"
                 raise ConfigError(
-                    f"Cannot hash {what}, because it exceeds the limit of {limits} (reached at {path})."
+                    f"Cannot hash {description}, because it exceeds the limit of {limits} (reached at {path})."
                     f" {advice}"
                 )
             if not name.isprintable():
                 raise ConfigError(
-                    f"Cannot hash {what}, because a file name contains non-printable characters: {name!r}"
+                    f"Cannot hash {description}, because a file name contains non-printable characters: {name!r}"
                 )
-            if words is None:
-                listed[name] = hash_file(str(path))
+            if tokens is None:
+                entries[name] = hash_file(str(path))
             else:
-                listed[name], own_words = _hash_and_tokenize_file(str(path))
-                words |= own_words
+                entries[name], file_tokens = _hash_and_tokenize_file(str(path))
+                tokens |= file_tokens
     except OSError as exc:
-        raise ConfigError(f"Cannot hash {what}: {exc}") from exc
-    return [[name, listed[name]] for name in sorted(listed)]
+        raise ConfigError(f"Cannot hash {description}: {exc}") from exc
+    return [[name, entries[name]] for name in sorted(entries)]
 
 
 def measure_distributions(
@@ -294,49 +307,49 @@ def measure_distributions(
     recorded: set[tuple[str, str, bytes]] = set()
     edited: set[tuple[str, str, bytes]] = set()
     try:
-        for place in dict.fromkeys(os.path.realpath(entry or ".") for entry in search_path):
-            if not Path(place).is_dir():
+        for directory in dict.fromkeys(os.path.realpath(entry or ".") for entry in search_path):
+            if not Path(directory).is_dir():
                 continue
-            installed = _InstallDirectory(place, suspects)
-            for entry in os.scandir(place):
+            install_dir = _InstallDirectory(directory, suspects)
+            for entry in os.scandir(directory):
                 if entry.name.endswith(".dist-info") and entry.is_dir():
-                    recorded.add(_measure_distribution(Path(entry.path), installed))
+                    recorded.add(_measure_distribution(Path(entry.path), install_dir))
                     if len(recorded) > DISTRIBUTIONS_MAX:
                         raise ConfigError(
                             f"The import path exceeds the limit of {DISTRIBUTIONS_MAX} installed packages."
                         )
-            edited.update(installed.iter_edited_files())
+            edited.update(install_dir.iter_edited_files())
     except OSError as exc:
         raise ConfigError(f"Cannot hash the installed packages: {exc}") from exc
-    listed: list[list[str | bytes]] = [list(row) for row in sorted(recorded | edited)]
-    return DistributionsMeasurement(_hash_rows(DISTRIBUTIONS_DOMAIN, "distributions", listed), len(recorded))
+    entries: list[list[str | bytes]] = [list(row) for row in sorted(recorded | edited)]
+    return DistributionsMeasurement(_hash_rows(DISTRIBUTIONS_DOMAIN, "distributions", entries), len(recorded))
 
 
 @dataclass(slots=True)
 class _InstallDirectory:
     """The installed files of one directory that may have been edited, and the rows of its RECORDs."""
 
-    place: str
+    directory: str
     suspects: Container[str]
-    doubted: set[str] = field(default_factory=set[str])
-    rows: list[str] = field(default_factory=list[str])
+    possibly_edited: set[str] = field(default_factory=set[str])
+    record_rows: list[str] = field(default_factory=list[str])
 
     def flag_if_modified(self, name: str, size: str, recorded_ns: int) -> None:
-        path = f"{self.place}/{name}"
+        path = f"{self.directory}/{name}"
         try:
             status = os.stat(path)  # noqa: PTH116  # ten thousand files
         except (OSError, ValueError):
             # Slim images leave files out.
             return
         if status.st_mtime_ns > recorded_ns or size != str(status.st_size) or path in self.suspects:
-            self.doubted.add(name)
+            self.possibly_edited.add(name)
 
     def iter_edited_files(self) -> Iterator[tuple[str, str, bytes]]:
         """The files that no installer has recorded so. Two distributions may both own a file."""
-        recorded = set(self.rows) if self.doubted else set[str]()
-        for name in filter(str.isprintable, self.doubted):
+        recorded = set(self.record_rows) if self.possibly_edited else set[str]()
+        for name in filter(str.isprintable, self.possibly_edited):
             with contextlib.suppress(OSError):
-                digest = hash_file(f"{self.place}/{name}")
+                digest = hash_file(f"{self.directory}/{name}")
                 if f"{name},sha256={urlsafe_b64encode(digest).decode()[:-1]}\n" not in recorded:
                     yield "", name, digest
 
@@ -345,44 +358,44 @@ def hash_file(path: str) -> bytes:
     # `hashlib.file_digest` clears a large buffer for each file, and most files are small.
     digest = hashlib.sha256()
     with open(path, "rb", buffering=0) as file:  # noqa: PTH123  # hundreds
-        while piece := file.read(_PIECE_BYTES):
-            digest.update(piece)
+        while chunk := file.read(_CHUNK_BYTES):
+            digest.update(chunk)
     return digest.digest()
 
 
 @functools.cache
 def get_process_distributions() -> DistributionsMeasurement:
     """The distributions, measured once per process: imported modules do not change with the disk."""
-    return _taken_over[0] if _taken_over else measure_distributions(sys.path)
+    return _inherited_measurement[0] if _inherited_measurement else measure_distributions(sys.path)
 
 
 def export_distributions_to_env() -> None:
-    """Measure as `measure_distributions`, and leave the result in the environment for `take_over_distributions`."""
+    """Measure as `measure_distributions`, and leave the result in the environment for `inherit_distributions_from_env`."""
     if not get_process_distributions.cache_info().currsize:
-        at_ns, records = time.time_ns() - COARSE_NS, _hash_record_timestamps()
-        measured = get_process_distributions()
-        os.environ[MEASURED_VARIABLE] = f"{records} {at_ns} {measured.digest} {measured.count}"
+        at_ns, records = time.time_ns() - FILE_CLOCK_LAG_NS, _hash_record_timestamps()
+        measurement = get_process_distributions()
+        os.environ[MEASUREMENT_VARIABLE] = f"{records} {at_ns} {measurement.digest} {measurement.count}"
 
 
 def inherit_distributions_from_env() -> None:
     """In a step's process: reuse the run's measurement if it is recent, and no RECORD or loaded file was touched."""
     with contextlib.suppress(ValueError):
-        records, at_ns, digest, count = os.environ.get(MEASURED_VARIABLE, "").split()
+        records, at_ns, digest, count = os.environ.get(MEASUREMENT_VARIABLE, "").split()
         since_ns = int(at_ns)
-        if not 0 < time.time_ns() - since_ns < MEASURED_NS_MAX or records != _hash_record_timestamps():
+        if not 0 < time.time_ns() - since_ns < MEASUREMENT_AGE_NS_MAX or records != _hash_record_timestamps():
             return
         if not any(is_changed_since(path, since_ns) for path in get_loaded_module_files()):
-            _taken_over.append(DistributionsMeasurement(digest, int(count), since_ns))
+            _inherited_measurement.append(DistributionsMeasurement(digest, int(count), since_ns))
 
 
 def _hash_record_timestamps() -> str:
     """A digest of the places and times of the RECORD files. Each installation and each removal changes it."""
     times: dict[str, int] = {}
-    for place in {os.path.realpath(entry or ".") for entry in sys.path}:
-        for name in glob.glob("*.dist-info", root_dir=place):  # noqa: PTH207  # `Path` takes three times as long
-            times[f"{place}/{name}"] = 0
+    for directory in {os.path.realpath(entry or ".") for entry in sys.path}:
+        for name in glob.glob("*.dist-info", root_dir=directory):  # noqa: PTH207  # `Path` takes three times as long
+            times[f"{directory}/{name}"] = 0
             with contextlib.suppress(OSError):
-                times[f"{place}/{name}"] = os.stat(f"{place}/{name}/RECORD").st_ctime_ns  # noqa: PTH116
+                times[f"{directory}/{name}"] = os.stat(f"{directory}/{name}/RECORD").st_ctime_ns  # noqa: PTH116
     return sha256(ascii(sorted(times.items())).encode()).hex()
 
 
@@ -403,7 +416,7 @@ def measure_context(code: CodeMeasurement) -> StepMeasurement:
         ConfigError: as `measure_distributions`, or the image is named without its digest.
     """
     distributions = get_process_distributions()
-    digest, files = code.whole or (code.digest, code.files)
+    digest, files = code.all_files_summary or (code.digest, code.files)
     return StepMeasurement(
         python=f"{platform.python_implementation()} {platform.python_version()}",
         platform=sysconfig.get_platform(),
@@ -432,9 +445,9 @@ def _hash_lock_file(root: Path) -> str:
 
 def _read_image_digest() -> str:
     """The digest of the container image that the operator or Dagster names, or "". The operator must name a digest."""
-    named = os.environ.get(IMAGE_VARIABLE, "").strip()
-    match = re.search(r"(?:^|@)sha256:([0-9a-f]{64})$", named or os.environ.get("DAGSTER_CURRENT_IMAGE", ""))
-    if named and match is None:
+    image = os.environ.get(IMAGE_VARIABLE, "").strip()
+    match = re.search(r"(?:^|@)sha256:([0-9a-f]{64})$", image or os.environ.get("DAGSTER_CURRENT_IMAGE", ""))
+    if image and match is None:
         raise ConfigError(
             f"{IMAGE_VARIABLE} must end with the image digest, as in NAME@sha256:HEX. A tag is not enough,"
             " because it can be moved to another image."
@@ -442,15 +455,17 @@ def _read_image_digest() -> str:
     return match[1] if match is not None else ""
 
 
-def _hash_rows(domain: str, name: str, listed: list[list[str | bytes]]) -> str:
-    return sha256(encode({"domain": domain, name: sorted(listed, key=lambda row: row[0])})).hex()
+def _hash_rows(domain: str, name: str, entries: list[list[str | bytes]]) -> str:
+    return sha256(encode({"domain": domain, name: sorted(entries, key=lambda row: row[0])})).hex()
 
 
 def get_loaded_module_files() -> frozenset[str]:
     """The files of the modules that this process has loaded."""
     global _last_modules  # noqa: PLW0603  # a step asks four times, and there are thousands of modules
-    (known, files), present = _last_modules, list[object](sys.modules.values())
-    if len(present) != len(known) or not all(map(operator.is_, present, known)):
+    (cached_modules, files), current_modules = _last_modules, list[object](sys.modules.values())
+    if len(current_modules) != len(cached_modules) or not all(
+        map(operator.is_, current_modules, cached_modules)
+    ):
         modules: dict[str, object] = dict(sys.modules)
         # Reading an attribute of a module that is loaded lazily would load it.
         names = [
@@ -475,8 +490,8 @@ def _find_loaded_files(root: Path, main: Path | None) -> frozenset[str]:
 
 
 @functools.lru_cache(maxsize=1)
-def _relativize_paths(base: str, places: frozenset[str]) -> frozenset[str]:
-    return frozenset(place.removeprefix(base) for place in places if place.startswith(base))
+def _relativize_paths(base: str, paths: frozenset[str]) -> frozenset[str]:
+    return frozenset(path.removeprefix(base) for path in paths if path.startswith(base))
 
 
 @functools.cache
@@ -489,24 +504,26 @@ def _resolve_folder(folder: str) -> str:
 
 
 def _hash_mentioned_files(
-    root: Path, files: Mapping[str, Path], loaded: frozenset[str], words: set[bytes]
+    root: Path, files: Mapping[str, Path], loaded: frozenset[str], tokens: set[bytes]
 ) -> dict[str, bytes]:
     """The digests of the files that may be read later: the code mentions their names, or they belong to dbt.
 
     `words` are those of the code so far. The words of the files are added.
     """
-    left = {name: path for name, path in files.items() if name not in loaded}
+    remaining = {name: path for name, path in files.items() if name not in loaded}
     digests: dict[str, bytes] = {}
-    while now := [
-        name for name, path in left.items() if words & _COMPUTED or _tokenize_file_name(root, path) <= words
+    while mentioned := [
+        name
+        for name, path in remaining.items()
+        if tokens & _DYNAMIC_LOAD_TOKENS or _tokenize_file_name(root, path) <= tokens
     ]:
-        digests |= _hash_files(root, [left.pop(name) for name in now], words)
+        digests |= _hash_files(root, [remaining.pop(name) for name in mentioned], tokens)
     return digests
 
 
-def _hash_files(root: Path, paths: Iterable[Path], words: set[bytes] | None) -> dict[str, bytes]:
+def _hash_files(root: Path, paths: Iterable[Path], tokens: set[bytes] | None) -> dict[str, bytes]:
     advice = "Specify the package that contains the definitions with govern(defs, code_root=...)."
-    rows: Any = hash_code_files(paths, root, f"the code location {root}", advice, words)
+    rows: Any = hash_code_files(paths, root, f"the code location {root}", advice, tokens)
     return dict(rows)
 
 
@@ -514,8 +531,10 @@ def _tokenize_file_name(root: Path, path: Path) -> set[bytes]:
     """The words by which code mentions a file. A package is mentioned by the name of its folder."""
     if path.suffix != PYTHON_SUFFIX:
         return set()
-    named = path.parent if path.stem == "__init__" else path
-    return _tokenize((named if named != root else root.resolve()).stem.encode("utf-8", "surrogateescape"))
+    name_path = path.parent if path.stem == "__init__" else path
+    return _tokenize(
+        (name_path if name_path != root else root.resolve()).stem.encode("utf-8", "surrogateescape")
+    )
 
 
 @cache_until_changed
@@ -528,15 +547,15 @@ def _tokenize(text: bytes) -> set[bytes]:
     return set(text.translate(_TO_SPACES).split())
 
 
-def _measure_distribution(info: Path, installed: _InstallDirectory) -> tuple[str, str, bytes]:
+def _measure_distribution(info: Path, install_dir: _InstallDirectory) -> tuple[str, str, bytes]:
     """The name and version in a `.dist-info` directory, and the digest of its RECORD."""
     name, _, version = info.name.removesuffix(".dist-info").partition("-")
     record = info / "RECORD"
-    digest = _hash_record_file(record, info.name, installed) if record.is_file() else b""
+    digest = _hash_record_file(record, info.name, install_dir) if record.is_file() else b""
     return re.sub(r"[-_.]+", "-", name).lower(), version, digest
 
 
-def _hash_record_file(record: Path, info_name: str, installed: _InstallDirectory) -> bytes:
+def _hash_record_file(record: Path, info_name: str, install_dir: _InstallDirectory) -> bytes:
     """SHA-256 over the rows of a RECORD that depend neither on the place nor on the installer.
 
     Rows outside of the site directory are scripts, which name their interpreter; byte code has no digest; and
@@ -546,18 +565,18 @@ def _hash_record_file(record: Path, info_name: str, installed: _InstallDirectory
     if size > RECORD_BYTES_MAX:
         raise ConfigError(f"{record} is {size} bytes, which exceeds the limit of {RECORD_BYTES_MAX} bytes.")
     metadata = tuple(f"{info_name}/{name}" for name in _METADATA_FILES)
-    left_out = ("..", "/", f"{info_name}/")
+    excluded_prefixes = ("..", "/", f"{info_name}/")
     rows: list[str] = []
     for line in record.read_text(encoding="utf-8", errors="surrogateescape").splitlines():
-        named, _, length = line.rpartition(",")
-        path, _, rest = named.rpartition(",")
+        path_and_hash, _, length = line.rpartition(",")
+        path, _, file_hash = path_and_hash.rpartition(",")
         path = path.strip('"')
         if "__pycache__" in path:
             continue
-        if path.startswith(left_out) and path not in metadata:
+        if path.startswith(excluded_prefixes) and path not in metadata:
             continue
-        rows.append(f"{path},{rest}\n")
-        if path.endswith(_INSTALLED_CODE) and rest.startswith("sha256="):
-            installed.flag_if_modified(path, length, written_ns)
-    installed.rows += rows
+        rows.append(f"{path},{file_hash}\n")
+        if path.endswith(_INSTALLED_CODE_SUFFIXES) and file_hash.startswith("sha256="):
+            install_dir.flag_if_modified(path, length, written_ns)
+    install_dir.record_rows += rows
     return hashlib.sha256("".join(sorted(rows)).encode("utf-8", errors="surrogateescape")).digest()

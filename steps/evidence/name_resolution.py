@@ -21,7 +21,7 @@ class NameResolver:
 
     def __init__(self, values: dict[str, Any], nodes: Sequence[ast.AST] = ()) -> None:
         self._values = values
-        self._assigned: dict[str, ast.expr] = {}
+        self._assignments: dict[str, ast.expr] = {}
         for node in nodes:
             match node:
                 case (
@@ -30,7 +30,7 @@ class NameResolver:
                     | ast.Assign(targets=[ast.Name(id=name)], value=value)
                     | ast.withitem(optional_vars=ast.Name(id=name), context_expr=value)
                 ):
-                    self._assigned.setdefault(name, value)
+                    self._assignments.setdefault(name, value)
                 case ast.Import() | ast.ImportFrom():
                     with suppress(ImportError):
                         self._values |= _resolve_import(node, values.get("__package__"))
@@ -49,7 +49,9 @@ class NameResolver:
         match node:
             case ast.Name(id=name):
                 assigned = (
-                    self.resolve_value(self._assigned[name], depth + 1) if name in self._assigned else None
+                    self.resolve_value(self._assignments[name], depth + 1)
+                    if name in self._assignments
+                    else None
                 )
                 return self._values.get(name) if assigned is None else assigned
             case ast.Attribute(value=inner, attr=name):
@@ -74,11 +76,13 @@ class NameResolver:
 
     def describe_origin(self, node: ast.expr) -> str:
         """Words about a value: its name, the call or annotation behind it, and its type."""
-        written = [node, self._assigned.get(getattr(node, "id", ""), node)]
-        words = [ast.unparse(part.func if isinstance(part, ast.Call) else part) for part in written]
+        expressions = [node, self._assignments.get(getattr(node, "id", ""), node)]
+        descriptions = [
+            ast.unparse(part.func if isinstance(part, ast.Call) else part) for part in expressions
+        ]
         value = self.resolve_value(node)
         kind = value if type(value) is FunctionType or is_class(value) else _get_type(value)
-        return " ".join([*words, kind.__module__, kind.__name__])
+        return " ".join([*descriptions, kind.__module__, kind.__name__])
 
     def resolve_string(self, node: ast.expr) -> str:
         """The text of a literal, or of a constant outside of the function; empty for other nodes."""
@@ -106,10 +110,10 @@ def _get_static_attribute(owner: Any, name: str) -> Any:
     return None
 
 
-def _resolve_annotation(holder: Any, name: str, values: dict[str, Any]) -> Any:
+def _resolve_annotation(function_or_class: Any, name: str, values: dict[str, Any]) -> Any:
     """The class in an annotation of a function or class."""
     with suppress(Exception):
-        annotation = inspect.get_annotations(holder).get(name)
+        annotation = inspect.get_annotations(function_or_class).get(name)
         if isinstance(annotation, str):
             return NameResolver(values).resolve_value(
                 ast.parse(annotation, mode="eval").body, _DEPTH_MAX // 2

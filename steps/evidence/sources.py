@@ -20,7 +20,7 @@ from typing import Final
 
 from comity.node.client import SourceManifest, StepRequest
 from comity.protocol.errors import ConfigError
-from comity.steps.evidence.code_files import SUFFIXES, find_code_files
+from comity.steps.evidence.code_files import CODE_SUFFIXES, find_code_files
 from comity.steps.evidence.loaded_files import is_installed
 from comity.steps.evidence.measurement import (
     FILES_MAX,
@@ -31,43 +31,43 @@ from comity.steps.evidence.measurement import (
 from comity.steps.evidence.source_scanner import ScannedFile, scan_file
 
 _INIT: Final = "/__init__.py"
-_DISCOVERS: Final = (
+_DAGSTER_DISCOVERY_MARKERS: Final = (
     "_from_package_",
     "load_from_defs_folder",
     "load_defs",
     "component_defs",
     "ComponentTree",
 )
-_CLIMBS: Final = re.compile(r"parent\.parent|parents\[|dirname\([\w.]*dirname")
+_GRANDPARENT_PATH: Final = re.compile(r"parent\.parent|parents\[|dirname\([\w.]*dirname")
 
 
 @dataclass(frozen=True, slots=True)
 class AssetSource:
     """The lists of one source. `changed` gives a file that is no longer as it was listed; else it is empty."""
 
-    lists: list[dict[str, str]]
-    changed: Callable[[], str]
+    file_lists: list[dict[str, str]]
+    find_changed_file: Callable[[], str]
 
 
 def build_sources_spec(sources: Mapping[str, Sequence[dict[str, str]]]) -> SourceManifest:
     """The form with the lists of each asset. It has equal lists once."""
-    form, by_content, by_id = SourceManifest(), dict[frozenset[tuple[str, str]], int](), dict[int, int]()
-    for asset, lists in sources.items():
-        for file_list in lists:
+    spec, by_content, by_id = SourceManifest(), dict[frozenset[tuple[str, str]], int](), dict[int, int]()
+    for asset, file_lists in sources.items():
+        for file_list in file_lists:
             if id(file_list) not in by_id:
-                by_id[id(file_list)] = by_content.setdefault(frozenset(file_list.items()), len(form.lists))
-                form.lists.extend([file_list] if len(by_content) > len(form.lists) else [])
-        form.assets[asset] = sorted({by_id[id(files)] for files in lists})
-    return form
+                by_id[id(file_list)] = by_content.setdefault(frozenset(file_list.items()), len(spec.lists))
+                spec.lists.extend([file_list] if len(by_content) > len(spec.lists) else [])
+        spec.assets[asset] = sorted({by_id[id(files)] for files in file_lists})
+    return spec
 
 
 def attach_sources(
-    form: StepRequest, code: CodeMeasurement, sources: Mapping[str, AssetSource]
+    request: StepRequest, code: CodeMeasurement, sources: Mapping[str, AssetSource]
 ) -> tuple[StepRequest, CodeMeasurement]:
     """A step with the sources of its outputs, and its code, which then also counts as changed if a source does."""
-    listed = build_sources_spec({name: source.lists for name, source in sources.items()})
-    watched = list(dict.fromkeys(source.changed for source in sources.values()))
-    return replace(form, sources=listed), replace(code, sources=watched)
+    spec = build_sources_spec({name: source.file_lists for name, source in sources.items()})
+    source_checks = list(dict.fromkeys(source.find_changed_file for source in sources.values()))
+    return replace(request, sources=spec), replace(code, source_checks=source_checks)
 
 
 class ProjectCode:
@@ -82,110 +82,144 @@ class ProjectCode:
         top = find_code_root(folder / "(entry)")
         self.entry, self._is_package = f"{folder}/{entry.name}", (top / "__init__.py").is_file()
         self.root = str(top.parent if self._is_package else top)
-        self._is_alone = self._is_package and (is_installed(str(top)) or self.root == "/")
-        self._home = str(top) if self._is_alone else self.root.removesuffix("/src") or self.root
-        self._texts: dict[str, ScannedFile] = {}
-        self._entries, self._below = cache(_list_folder), cache(_list_code_files)
-        self.edges, self._named = cache(self._resolve_imports), cache(self._find_referenced_files)
-        self._module, self._single = cache(self._find_module), cache(self._build_single_file_list)
+        self._is_standalone_package = self._is_package and (is_installed(str(top)) or self.root == "/")
+        self._project_dir = (
+            str(top) if self._is_standalone_package else self.root.removesuffix("/src") or self.root
+        )
+        self._scanned_files: dict[str, ScannedFile] = {}
+        self._list_folder, self._list_code_files = cache(_list_folder), cache(_list_code_files)
+        self.get_imports, self._get_referenced_files = (
+            cache(self._resolve_imports),
+            cache(self._find_referenced_files),
+        )
+        self._get_module_path, self._get_single_file_list = (
+            cache(self._find_module),
+            cache(self._build_single_file_list),
+        )
         self.discovered: set[str] = set()
         self.reachable = self._compute_transitive_closure([self.entry], self._find_files_loaded_by)
-        self._loaded = {self.entry, *map(os.path.abspath, get_loaded_module_files())}
+        self._loaded_files = {self.entry, *map(os.path.abspath, get_loaded_module_files())}
 
     def get_scanned_file(self, path: str) -> ScannedFile:
-        if path not in self._texts:
-            if len(self._texts) >= FILES_MAX or not path.isprintable():
+        if path not in self._scanned_files:
+            if len(self._scanned_files) >= FILES_MAX or not path.isprintable():
                 raise ConfigError(
                     f"The source code for {self.entry} includes too many files, or a file name with"
                     f" non-printable characters: {path!r}"
                 )
             try:
-                self._texts[path] = scan_file(path)
+                self._scanned_files[path] = scan_file(path)
             except OSError as exc:
                 raise ConfigError(f"Cannot read the source code for {self.entry}: {exc}") from exc
-        return self._texts[path]
+        return self._scanned_files[path]
 
     def collect_dependencies(self, roots: Iterable[str]) -> set[str]:
         """Some files, and all that they import or name."""
         return self._add_package_inits(
             self._compute_transitive_closure(
-                roots, lambda path: [*(edge[0] for edge in self.edges(path)), *self._named(path)]
+                roots,
+                lambda path: [
+                    *(edge[0] for edge in self.get_imports(path)),
+                    *self._get_referenced_files(path),
+                ],
             )
         )
 
     @cached_property
     def shared_files(self) -> set[str]:
         """The files that count for every asset."""
-        files, new = (
+        files, new_files = (
             set[str](),
-            {self.entry, *(path for path in self.reachable if self.get_scanned_file(path).acts)},
+            {self.entry, *(path for path in self.reachable if self.get_scanned_file(path).has_side_effects)},
         )
-        while new:
-            files |= new
-            edges = [(path, edge) for path in files for edge in self.edges(path) if edge[0] not in files]
-            new = {named for path in new for named in self._named(path)} - files
-            new.update(edge[0] for path, edge in edges if self._is_importing_helper_code(path, edge, files))
+        while new_files:
+            files |= new_files
+            edges = [
+                (path, edge) for path in files for edge in self.get_imports(path) if edge[0] not in files
+            ]
+            new_files = {
+                referenced_file for path in new_files for referenced_file in self._get_referenced_files(path)
+            } - files
+            new_files.update(
+                edge[0] for path, edge in edges if self._is_importing_helper_code(path, edge, files)
+            )
         return self._add_package_inits(files)
 
-    def _is_importing_helper_code(self, path: str, edge: tuple[str, str, str], users: set[str]) -> bool:
+    def _is_importing_helper_code(
+        self, path: str, edge: tuple[str, str, str], importing_files: set[str]
+    ) -> bool:
         """Whether an import may give some files more than the assets and other definitions of its target."""
         (target, name, alias), defined = edge, self._find_definition_names(edge[0])
         if not defined or name not in ("", "*"):
             return name not in defined or f"{alias}(" in self.get_scanned_file(path).code
-        codes = [self.get_scanned_file(user).code for user in users]
+        codes = [self.get_scanned_file(importing_file).code for importing_file in importing_files]
         pattern = r"\w+" if name else rf"{re.escape(alias)}\.(\w+)"
-        taken = {word for code in codes if name or f"{alias}." in code for word in re.findall(pattern, code)}
-        other_names = {*self.get_scanned_file(target).others, *(inner[2] for inner in self.edges(target))}
-        return bool((taken - defined) & other_names)
+        used_names = {
+            identifier
+            for code in codes
+            if name or f"{alias}." in code
+            for identifier in re.findall(pattern, code)
+        }
+        other_names = {
+            *self.get_scanned_file(target).other_names,
+            *(inner[2] for inner in self.get_imports(target)),
+        }
+        return bool((used_names - defined) & other_names)
 
     @cached_property
     def asset_factory_files(self) -> set[str]:
         """The files that may make assets in other ways than by a decorator: through factories, graphs or YAML."""
-        modules = {path for path in self.reachable if self.get_scanned_file(path).may_make}
+        modules = {path for path in self.reachable if self.get_scanned_file(path).may_create_assets}
         return modules.union(path for path in self.discovered if not path.endswith(".py")) - self.shared_files
 
     def get_source_for_functions(self, functions: Collection[tuple[str, str]]) -> AssetSource:
         """The source of a definition that runs these functions, each given by its file and its qualified name."""
-        known = [
+        resolved_functions = [
             (self._paths_by_real_path.get(os.path.realpath(file), file), name) for file, name in functions
         ]
         if (
-            len(known) == 1
-            and known[0][0] in self.reachable
-            and known[0][1] in self.get_scanned_file(known[0][0]).assets
+            len(resolved_functions) == 1
+            and resolved_functions[0][0] in self.reachable
+            and resolved_functions[0][1] in self.get_scanned_file(resolved_functions[0][0]).assets
         ):
-            return self.build_source([known[0][0]])
-        beside = {
-            file for file, _ in known if file not in self._asset_factory_dependencies and os.path.isfile(file)
+            return self.build_source([resolved_functions[0][0]])
+        extra_files = {
+            file
+            for file, _ in resolved_functions
+            if file not in self._asset_factory_dependencies and os.path.isfile(file)
         }
         return self.build_source(
-            self.asset_factory_files.union(file for file in beside if not is_installed(file))
+            self.asset_factory_files.union(file for file in extra_files if not is_installed(file))
         )
 
     def build_source(self, roots: Iterable[str]) -> AssetSource:
         """The shared list, and a list for each own file. So a launch of many assets has each file once."""
         files = self.collect_dependencies(roots)
-        while joining := [
+        while registering_files := [
             path
-            for path, kept in self._registries_by_file.items()
-            if path not in files and not (kept.isdisjoint(files) and kept.isdisjoint(self.shared_files))
+            for path, registry_files in self._registries_by_file.items()
+            if path not in files
+            and not (registry_files.isdisjoint(files) and registry_files.isdisjoint(self.shared_files))
         ]:
-            files |= self.collect_dependencies(joining)
-        lists = [self._shared_file_digests, *map(self._single, sorted(files - self.shared_files))]
-        return AssetSource(lists, lambda: self._find_changed_file(files | self.shared_files))
+            files |= self.collect_dependencies(registering_files)
+        file_lists = [
+            self._shared_file_digests,
+            *map(self._get_single_file_list, sorted(files - self.shared_files)),
+        ]
+        return AssetSource(file_lists, lambda: self._find_changed_file(files | self.shared_files))
 
     @cached_property
     def _registries_by_file(self) -> dict[str, set[str]]:
         """The files whose import hands code to other files, each with those of them that may keep it."""
-        keeping = cache(self._find_registry_files)
+        find_registries = cache(self._find_registry_files)
         registries: dict[str, set[str]] = {}
         for path in self.reachable - self.shared_files:
-            if not (handed := self.get_scanned_file(path).hands_to):
+            if not (registrars := self.get_scanned_file(path).possible_registrars):
                 continue
-            for target, name, alias in self.edges(path):
-                if alias in handed or name == "*":
-                    registries.setdefault(path, set()).update(keeping(target))
-        return {path: kept for path, kept in registries.items() if kept}
+            for target, name, alias in self.get_imports(path):
+                if alias in registrars or name == "*":
+                    registries.setdefault(path, set()).update(find_registries(target))
+        return {path: registry_files for path, registry_files in registries.items() if registry_files}
 
     def _find_registry_files(self, path: str) -> set[str]:
         return {
@@ -211,13 +245,13 @@ class ProjectCode:
         return {name for path in self.reachable for name in self.get_scanned_file(path).factories}
 
     def _find_definition_names(self, path: str) -> set[str]:
-        text = self.get_scanned_file(path)
+        scanned_file = self.get_scanned_file(path)
         from_factories = (
             n
-            for n, value in text.others.items()
+            for n, value in scanned_file.other_names.items()
             if self._factory_names.intersection(re.findall(r"\w+", value))
         )
-        return text.definitions.union(from_factories)
+        return scanned_file.definitions.union(from_factories)
 
     def _build_file_list(self, files: Iterable[str]) -> dict[str, str]:
         return {
@@ -229,79 +263,102 @@ class ProjectCode:
 
     def _find_changed_file(self, files: set[str]) -> str:
         """A file that was changed, added or removed. The process does not read a module again that it had loaded."""
-        entries, below = cache(_list_folder), cache(_list_code_files)
-        changed = {
+        list_folder, list_code_files = cache(_list_folder), cache(_list_code_files)
+        changed_files = {
             file
             for path in files
-            for file in self._find_referenced_files(path, entries, below) ^ self._named(path)
+            for file in self._find_referenced_files(path, list_folder, list_code_files)
+            ^ self._get_referenced_files(path)
         }
-        for path in files - self._loaded:
+        for path in files - self._loaded_files:
             with contextlib.suppress(OSError):
                 if scan_file(path).digest == self.get_scanned_file(path).digest:
                     continue
-            changed.add(path)
-        return os.path.relpath(min(changed), self.root) if changed else ""
+            changed_files.add(path)
+        return os.path.relpath(min(changed_files), self.root) if changed_files else ""
 
     def _compute_transitive_closure(
         self, roots: Iterable[str], follow: Callable[[str], Iterable[str]]
     ) -> set[str]:
-        files, new = set[str](), set(roots)
-        while new:
-            files |= new
-            new = {file for path in new for file in follow(path)} - files
+        files, new_files = set[str](), set(roots)
+        while new_files:
+            files |= new_files
+            new_files = {file for path in new_files for file in follow(path)} - files
         return files
 
     def _add_package_inits(self, files: set[str]) -> set[str]:
         folders = {os.path.dirname(path) for path in files if path.endswith(".py")}
-        above = {
+        parent_folders = {
             parent
             for folder in folders
             for parent in self._iter_folder_and_parents(folder)
             if parent != self.root
         }
-        return files.union(path + _INIT for path in above | folders if "__init__.py" in self._entries(path))
+        return files.union(
+            path + _INIT for path in parent_folders | folders if "__init__.py" in self._list_folder(path)
+        )
 
     def _iter_folder_and_parents(self, folder: str) -> Iterator[str]:
         """A folder, and those above it inside of the project."""
         yield folder
-        while folder.startswith(f"{self._home}/"):
+        while folder.startswith(f"{self._project_dir}/"):
             yield (folder := os.path.dirname(folder))
 
     def _find_files_loaded_by(self, path: str) -> set[str]:
         """The files that a process may load with a file, also by Dagster's search of packages."""
-        text, folder = self.get_scanned_file(path), os.path.dirname(path)
-        files = self._add_package_inits({path}).union(edge[0] for edge in self.edges(path))
-        if "*.py" in text.paths or "sys.path" in text.code:
-            files.update(file for file in self._named(path) if file.endswith(".py"))
-        if any(word in text.code for word in _DISCOVERS):
-            modules = [f"{base}.{name}" for base, name, _ in text.imports] + text.strings + ["defs", ".defs"]
-            places = {self._module(folder, re.sub(r"^(\.+)\.(?=\w)|\.$", r"\1", name)) for name in modules}
-            places |= {f"{folder}/{name}" for name in text.paths & self._entries(folder)}
-            below = {file for place in places - {"", folder} for file in self._below(place)}
-            below = {file for file in below or self._below(folder) if file.endswith((".py", ".yaml", ".yml"))}
-            self.discovered |= below
-            files |= below
+        scanned_file, folder = self.get_scanned_file(path), os.path.dirname(path)
+        files = self._add_package_inits({path}).union(edge[0] for edge in self.get_imports(path))
+        if "*.py" in scanned_file.paths or "sys.path" in scanned_file.code:
+            files.update(file for file in self._get_referenced_files(path) if file.endswith(".py"))
+        if any(marker in scanned_file.code for marker in _DAGSTER_DISCOVERY_MARKERS):
+            modules = (
+                [f"{base}.{name}" for base, name, _ in scanned_file.imports]
+                + scanned_file.strings
+                + ["defs", ".defs"]
+            )
+            locations = {
+                self._get_module_path(folder, re.sub(r"^(\.+)\.(?=\w)|\.$", r"\1", name)) for name in modules
+            }
+            locations |= {f"{folder}/{name}" for name in scanned_file.paths & self._list_folder(folder)}
+            found_files = {
+                file for location in locations - {"", folder} for file in self._list_code_files(location)
+            }
+            found_files = {
+                file
+                for file in found_files or self._list_code_files(folder)
+                if file.endswith((".py", ".yaml", ".yml"))
+            }
+            self.discovered |= found_files
+            files |= found_files
         return files
 
     def _resolve_imports(self, path: str) -> list[tuple[str, str, str]]:
         """The files that a file imports, each with the name that it takes or nothing, and the name that it binds."""
-        text, folder, edges = self.get_scanned_file(path), os.path.dirname(path), list[tuple[str, str, str]]()
-        classes = [word.rpartition(".")[::2] for word in text.strings] if path.endswith("/defs.yaml") else []
-        for module, name, alias in [*text.imports, *((module, name, "") for module, name in classes)]:
-            if place := self._module(folder, module):
-                if name and (inner := self._find_module_file(f"{place}/{name}")):
+        scanned_file, folder, edges = (
+            self.get_scanned_file(path),
+            os.path.dirname(path),
+            list[tuple[str, str, str]](),
+        )
+        classes = (
+            [string.rpartition(".")[::2] for string in scanned_file.strings]
+            if path.endswith("/defs.yaml")
+            else []
+        )
+        for module, name, alias in [*scanned_file.imports, *((module, name, "") for module, name in classes)]:
+            if location := self._get_module_path(folder, module):
+                if name and (inner := self._find_module_file(f"{location}/{name}")):
                     edges.append((inner, "", alias or name))
                     if (
-                        not self._find_module_file(place).endswith(_INIT)
-                        or name not in self.get_scanned_file(place + _INIT).others
+                        not self._find_module_file(location).endswith(_INIT)
+                        or name not in self.get_scanned_file(location + _INIT).other_names
                     ):
                         continue
                 # `import a.b` also binds `a`.
                 for _ in range(1 if name or alias else module.count(".") + 1):
                     edges.append(
-                        (self._find_module_file(place), name, alias or name or os.path.basename(place))
+                        (self._find_module_file(location), name, alias or name or os.path.basename(location))
                     )
-                    place = os.path.dirname(place)
+                    location = os.path.dirname(location)
         return [edge for edge in edges if edge[0]]
 
     def _find_module(self, folder: str, module: str) -> str:
@@ -309,65 +366,107 @@ class ProjectCode:
         parts = module.lstrip(".").split(".")
         if not re.fullmatch(r"[\w.]+", module) or module.partition(".")[0] == "comity":
             return ""
-        bases = [self.root, f"{self.root}/src", self._home]
+        bases = [self.root, f"{self.root}/src", self._project_dir]
         if dots := len(module) - len(module.lstrip(".")):
             bases = [os.path.normpath(folder + "/.." * (dots - 1))]
-        elif self._is_alone:
-            bases = [self.root] if parts[0] == os.path.basename(self._home) else []
-        elif not self._is_package or "__init__.py" not in self._entries(folder):
-            above = os.path.dirname(self.root)
-            bases += [folder, above, f"{above}/src"]
+        elif self._is_standalone_package:
+            bases = [self.root] if parts[0] == os.path.basename(self._project_dir) else []
+        elif not self._is_package or "__init__.py" not in self._list_folder(folder):
+            root_parent = os.path.dirname(self.root)
+            bases += [folder, root_parent, f"{root_parent}/src"]
             bases += [str(package.parent) for package in Path(folder).parents if package.name == parts[0]]
-        if not dots and not self._is_alone and "/dags/" in self.entry:
+        if not dots and not self._is_standalone_package and "/dags/" in self.entry:
             # Airflow puts both folders on the import path.
             bases += [f"{self.entry.rpartition('/dags/')[0]}/{name}" for name in ("dags", "plugins")]
-        places = [os.path.normpath("/".join([base, *parts])) for base in bases]
-        return next(filter(self._find_module_file, places), "") or next(filter(self._entries, places), "")
+        locations = [os.path.normpath("/".join([base, *parts])) for base in bases]
+        return next(filter(self._find_module_file, locations), "") or next(
+            filter(self._list_folder, locations), ""
+        )
 
-    def _find_module_file(self, place: str) -> str:
-        folder, _, name = place.rpartition("/")
-        if name in self._entries(folder) and "__init__.py" in self._entries(place):
-            return place + _INIT
-        return f"{place}.py" if f"{name}.py" in self._entries(folder) else ""
+    def _find_module_file(self, location: str) -> str:
+        folder, _, name = location.rpartition("/")
+        if name in self._list_folder(folder) and "__init__.py" in self._list_folder(location):
+            return location + _INIT
+        return f"{location}.py" if f"{name}.py" in self._list_folder(folder) else ""
 
     def _find_referenced_files(
         self,
         path: str,
-        entries: Callable[[str], frozenset[str]] | None = None,
-        below: Callable[[str], list[str]] | None = None,
+        list_folder: Callable[[str], frozenset[str]] | None = None,
+        list_code_files: Callable[[str], list[str]] | None = None,
     ) -> set[str]:
         """The files of code that the strings of a file name: by their names, their folder, or their kind."""
-        text, entries, below = self.get_scanned_file(path), entries or self._entries, below or self._below
-        bases, above = list(self._iter_folder_and_parents(os.path.dirname(path))), os.path.dirname(self._home)
-        climbs = "parent" in text.code or "dirname" in text.code
-        further = [above] if climbs and not self._is_alone and _CLIMBS.search(text.code) else []
-        modules = (self._find_module(bases[0], name) for name in text.runs)
-        exact, loose = {self._find_module_file(module) for module in modules if module} - {""}, set[str]()
-        near = {name for base in bases + further for name in text.paths & entries(base)}
-        for named in near.union(word for word in text.paths if "." in word or "/" in word):
-            is_file, fixed = named.endswith(SUFFIXES), re.sub(r"[^/]*[{}*%?\]].*", "", named).lstrip("/")
-            places = [
-                os.path.normpath(f"{base}/{fixed}")
-                for base in ([*bases, above] if is_file and "/" in fixed else bases + further)
-                if fixed.startswith("..") or fixed.partition("/")[0] in entries(base)
+        scanned_file, list_folder, list_code_files = (
+            self.get_scanned_file(path),
+            list_folder or self._list_folder,
+            list_code_files or self._list_code_files,
+        )
+        bases, project_parent = (
+            list(self._iter_folder_and_parents(os.path.dirname(path))),
+            os.path.dirname(self._project_dir),
+        )
+        uses_parent_paths = "parent" in scanned_file.code or "dirname" in scanned_file.code
+        extra_bases = (
+            [project_parent]
+            if uses_parent_paths
+            and not self._is_standalone_package
+            and _GRANDPARENT_PATH.search(scanned_file.code)
+            else []
+        )
+        modules = (self._find_module(bases[0], name) for name in scanned_file.executed_modules)
+        exact_matches, loose_matches = (
+            {self._find_module_file(module) for module in modules if module} - {""},
+            set[str](),
+        )
+        nearby_names = {
+            name for base in bases + extra_bases for name in scanned_file.paths & list_folder(base)
+        }
+        for reference in nearby_names.union(
+            string for string in scanned_file.paths if "." in string or "/" in string
+        ):
+            is_file, literal_prefix = (
+                reference.endswith(CODE_SUFFIXES),
+                re.sub(r"[^/]*[{}*%?\]].*", "", reference).lstrip("/"),
+            )
+            locations = [
+                os.path.normpath(f"{base}/{literal_prefix}")
+                for base in (
+                    [*bases, project_parent] if is_file and "/" in literal_prefix else bases + extra_bases
+                )
+                if literal_prefix.startswith("..") or literal_prefix.partition("/")[0] in list_folder(base)
             ]
-            places = [place for place in places if not f"{self._home}/".startswith(f"{place.rstrip('/')}/")]
-            exact.update(files := [place for place in places if is_file and os.path.isfile(place)])
-            runs_any = "sys.path" in text.code or named.endswith(".py")
-            loose.update(f for place in places for f in below(place) if runs_any or not f.endswith(".py"))
+            locations = [
+                location
+                for location in locations
+                if not f"{self._project_dir}/".startswith(f"{location.rstrip('/')}/")
+            ]
+            exact_matches.update(
+                files := [location for location in locations if is_file and os.path.isfile(location)]
+            )
+            runs_any = "sys.path" in scanned_file.code or reference.endswith(".py")
+            loose_matches.update(
+                f
+                for location in locations
+                for f in list_code_files(location)
+                if runs_any or not f.endswith(".py")
+            )
             if is_file and not files:
-                name = named.rpartition("/")[2]
-                ending = f"/{name}" if re.fullmatch(r"\w[\w.-]*", name) else name[name.rfind(".") :]
-                loose.update(file for file in below(self._home) if file.endswith(ending))
-        dbt = tuple(yml.removesuffix("dbt_project.yml") for yml in loose if yml.endswith("/dbt_project.yml"))
+                name = reference.rpartition("/")[2]
+                suffix = f"/{name}" if re.fullmatch(r"\w[\w.-]*", name) else name[name.rfind(".") :]
+                loose_matches.update(
+                    file for file in list_code_files(self._project_dir) if file.endswith(suffix)
+                )
+        dbt = tuple(
+            yml.removesuffix("dbt_project.yml") for yml in loose_matches if yml.endswith("/dbt_project.yml")
+        )
         if dbt and self._uses_dagster_dbt():
             # Each model has its own source.
-            loose = {file for file in loose if not file.startswith(dbt)}
-        return exact | loose
+            loose_matches = {file for file in loose_matches if not file.startswith(dbt)}
+        return exact_matches | loose_matches
 
     def _uses_dagster_dbt(self) -> bool:
         imported = self._compute_transitive_closure(
-            [self.entry], lambda path: [edge[0] for edge in self.edges(path)]
+            [self.entry], lambda path: [edge[0] for edge in self.get_imports(path)]
         )
         return any("dagster_dbt" in self.get_scanned_file(path).code for path in imported)
 
@@ -380,5 +479,7 @@ def _list_folder(folder: str) -> frozenset[str]:
 
 def _list_code_files(folder: str) -> list[str]:
     return (
-        list(map(str, find_code_files(Path(folder), (), SUFFIXES).values())) if os.path.isdir(folder) else []
+        list(map(str, find_code_files(Path(folder), (), CODE_SUFFIXES).values()))
+        if os.path.isdir(folder)
+        else []
     )

@@ -18,18 +18,18 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import matches_pattern
 from comity.protocol.serialization.name_escaping import split_asset_name
 from comity.steps.evidence.code_files import find_code_files
-from comity.steps.evidence.dbt_sources import PROJECT, DbtSources
+from comity.steps.evidence.dbt_sources import DBT_PROJECT_FILE, DbtSources
 from comity.steps.evidence.source_scanner import ScannedFile, extract_strings, scan_file
 from comity.steps.evidence.sources import ProjectCode
 from comity.steps.tables.formats import as_sentence
 
-_TEST: Final = re.compile(r"(?:^|/)(?:test_\w+|\w+_test|conftest)\.py$")
-_DECLARED: Final = re.compile(
+_TEST_FILE: Final = re.compile(r"(?:^|/)(?:test_\w+|\w+_test|conftest)\.py$")
+_DECLARED_NAME: Final = re.compile(
     r'(?:\b(?:name|key)\s*=|AssetSpec\()\s*(?:[\w.]*AssetKey\()?(?:\[[^\]]*?)?"\d+"(?!,\s*")|"\d+":\s*[\w.]*AssetOut'
 )
 _OUTPUTS: Final = re.compile(r'\boutputs\s*=\s*[\[(][^\])]*|\.write\(\s*"\d+"')
-_MAKES_DBT: Final = re.compile(r"(?<!\n@)dbt_assets\(|DbtProjectComponent")
-_COMPUTED: Final = re.compile(r"\boutputs\s*=\s*(?!\[[\s\d\",]*\])")
+_DBT_ASSET_FACTORY: Final = re.compile(r"(?<!\n@)dbt_assets\(|DbtProjectComponent")
+_DYNAMIC_OUTPUTS: Final = re.compile(r"\boutputs\s*=\s*(?!\[[\s\d\",]*\])")
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,18 +40,20 @@ class CheckoutSource:
     """The file that a reviewer reads first, by its path from the checkout."""
     assets: tuple[str, ...]
     """The wanted names that the code may make. For a pattern: the names that it declares, without prefixes."""
-    lists: list[dict[str, str]]
-    """As in `SourcesForm`."""
+    file_lists: list[dict[str, str]]
+    """As in `SourceManifest`."""
     root: Path
     """The folder from which the paths of the lists start."""
 
     @property
     def digest(self) -> bytes:
-        return SourceManifest(self.lists, {"": list(range(len(self.lists)))}).compute_digests([""])[""]
+        return SourceManifest(self.file_lists, {"": list(range(len(self.file_lists)))}).compute_digests([""])[
+            ""
+        ]
 
     @property
     def files(self) -> dict[str, str]:
-        return dict(sorted(pair for files in self.lists for pair in files.items()))
+        return dict(sorted(pair for files in self.file_lists for pair in files.items()))
 
 
 def find_asset_sources(
@@ -66,19 +68,23 @@ def find_asset_sources(
     Raises:
         ConfigError: no code of the checkout makes such an asset, or a file cannot be read.
     """
-    hinted = {f"{file.parent.resolve()}/{file.name}" for file in files}
+    hinted_files = {f"{file.parent.resolve()}/{file.name}" for file in files}
     try:
-        makers = list(_iter_asset_producers(checkout.resolve(), hinted))
-        candidates = [maker for maker in makers if not hinted or hinted & maker.files]
+        producers = list(_iter_asset_producers(checkout.resolve(), hinted_files))
+        candidates = [producer for producer in producers if not hinted_files or hinted_files & producer.files]
     except OSError as exc:
         raise ConfigError(f"Cannot read the code in {checkout}: {exc}") from exc
-    sources, faults = dict[bytes, CheckoutSource](), list[str]()
-    in_dbt = list(_iter_dbt_models(checkout.resolve(), makers, faults))
-    hinted_paths = {os.path.relpath(file, checkout.resolve()) for file in hinted}
+    sources, errors = dict[bytes, CheckoutSource](), list[str]()
+    dbt_models = list(_iter_dbt_models(checkout.resolve(), producers, errors))
+    hinted_paths = {os.path.relpath(file, checkout.resolve()) for file in hinted_files}
     for pattern in patterns:
-        matching = _find_matching_models(in_dbt, pattern, hinted_paths)
-        others = [maker for maker in candidates if maker.names - {""} or not (matching and maker.runs_dbt)]
-        chosen = _find_producers(others, pattern) or (others if hinted else [])
+        matching = _find_matching_models(dbt_models, pattern, hinted_paths)
+        others = [
+            producer
+            for producer in candidates
+            if producer.names - {""} or not (matching and producer.runs_dbt)
+        ]
+        chosen = _find_producers(others, pattern) or (others if hinted_files else [])
         if not chosen and not matching:
             raise ConfigError(
                 (
@@ -87,17 +93,17 @@ def find_asset_sources(
                     " computed at runtime, specify the file that defines it with --file. For `comity exec`,"
                     " pass the intent file with --file, together with --command."
                 )
-                + "".join(f" {as_sentence(fault)}" for fault in faults)
+                + "".join(f" {as_sentence(error)}" for error in errors)
             )
         for candidate in chosen:
             entry = os.path.relpath(candidate.file, checkout.resolve())
-            lists = candidate.code.build_source(candidate.roots).lists
+            file_lists = candidate.code.build_source(candidate.roots).file_lists
             names = (
                 {pattern}
                 if "*" not in pattern
                 else {n for n in candidate.names if _matches_last_segment(pattern, n)}
             )
-            matching.append(CheckoutSource(entry, tuple(names), lists, Path(candidate.code.root)))
+            matching.append(CheckoutSource(entry, tuple(names), file_lists, Path(candidate.code.root)))
         for source in matching:
             first = sources.get(digest := source.digest, source)
             sources[digest] = replace(first, assets=tuple(sorted({*first.assets, *source.assets})))
@@ -126,44 +132,60 @@ class _AssetProducer:
                 "dbt_assets" in decorators
                 for decorators in self.code.get_scanned_file(self.file).assets.values()
             )
-        texts = map(self.code.get_scanned_file, self.roots | self.code.shared_files)
-        return any(_MAKES_DBT.search(" ".join([text.code, *text.strings])) for text in texts)
+        scanned_files = map(self.code.get_scanned_file, self.roots | self.code.shared_files)
+        return any(
+            _DBT_ASSET_FACTORY.search(" ".join([scanned_file.code, *scanned_file.strings]))
+            for scanned_file in scanned_files
+        )
 
     def mentions_name_part(self, part: str) -> bool:
         """Whether the code has a part of a name as a word, or in a string that may have placeholders."""
-        texts = [
+        scanned_files = [
             self.code.get_scanned_file(path)
             for path in self.code.collect_dependencies(self.roots) | self.code.shared_files
         ]
-        strings = {piece for text in texts for string in text.strings for piece in string.split("/")}
-        forms = (re.sub(r"{[^}]*}|%s", "*", piece) for piece in strings)
-        return any(part in text.others or part in text.definitions for text in texts) or any(
-            form.strip("*_") and fnmatchcase(part, form) for form in forms
-        )
+        strings = {
+            piece
+            for scanned_file in scanned_files
+            for string in scanned_file.strings
+            for piece in string.split("/")
+        }
+        patterns = (re.sub(r"{[^}]*}|%s", "*", piece) for piece in strings)
+        return any(
+            part in scanned_file.other_names or part in scanned_file.definitions
+            for scanned_file in scanned_files
+        ) or any(pattern.strip("*_") and fnmatchcase(part, pattern) for pattern in patterns)
 
 
 def _iter_dbt_models(
-    checkout: Path, candidates: Sequence[_AssetProducer], faults: list[str]
+    checkout: Path, candidates: Sequence[_AssetProducer], errors: list[str]
 ) -> Iterator[tuple[str, CheckoutSource]]:
     """Each model of dbt by its name, with each op that may run it. Adds to `faults` why a project cannot be read."""
-    ops = [maker.code.build_source(maker.roots).lists for maker in candidates if maker.runs_dbt]
+    ops = [
+        producer.code.build_source(producer.roots).file_lists for producer in candidates if producer.runs_dbt
+    ]
     if not ops:
         return
     for path, file in find_code_files(checkout, ()).items():
-        if file.name == PROJECT and "dbt_packages/" not in path:
+        if file.name == DBT_PROJECT_FILE and "dbt_packages/" not in path:
             try:
                 project = DbtSources(file.parent)
             except ConfigError as exc:
-                faults.append(str(exc))
+                errors.append(str(exc))
                 continue
             for name, entry in project.entries.items():
-                assets, lists = (project.get_default_asset_name(name) or "*",), project.get_file_lists(name)
-                place = path.removesuffix(PROJECT) + entry
-                yield from ((name, CheckoutSource(place, assets, op + lists, file.parent)) for op in ops)
+                assets, file_lists = (
+                    (project.get_default_asset_name(name) or "*",),
+                    project.get_file_lists(name),
+                )
+                entry_path = path.removesuffix(DBT_PROJECT_FILE) + entry
+                yield from (
+                    (name, CheckoutSource(entry_path, assets, op + file_lists, file.parent)) for op in ops
+                )
 
 
 def _find_matching_models(
-    models: Sequence[tuple[str, CheckoutSource]], pattern: str, hinted: set[str]
+    models: Sequence[tuple[str, CheckoutSource]], pattern: str, hinted_files: set[str]
 ) -> list[CheckoutSource]:
     """The models with a name, or in the files that are given. A translator may give a model any other name."""
     last = split_asset_name(pattern)[-1]
@@ -173,8 +195,11 @@ def _find_matching_models(
         for name, model in models
         if name in names
         or matches_pattern(f"*/{pattern}", f"/{model.assets[0]}")
-        or model.entry in hinted
-        or ("*" in pattern and any(model.entry.startswith(file.removesuffix(PROJECT)) for file in hinted))
+        or model.entry in hinted_files
+        or (
+            "*" in pattern
+            and any(model.entry.startswith(file.removesuffix(DBT_PROJECT_FILE)) for file in hinted_files)
+        )
     ]
 
 
@@ -182,15 +207,21 @@ def _find_producers(candidates: Sequence[_AssetProducer], pattern: str) -> list[
     """The code that declares a name; if none does, the code that may compute it."""
     parts = [part for part in split_asset_name(pattern) if "*" not in part]
     declaring = [
-        maker for maker in candidates if any(_matches_last_segment(pattern, name) for name in maker.names)
+        producer
+        for producer in candidates
+        if any(_matches_last_segment(pattern, name) for name in producer.names)
     ]
-    sure = [maker for maker in declaring if all(map(maker.mentions_name_part, parts[: pattern.count("/")]))]
-    if sure and "*" not in pattern:
-        return sure
-    mentioning = [maker for maker in candidates if "" in maker.names or not maker.names]
-    mentioning = [maker for maker in mentioning if all(map(maker.mentions_name_part, parts))]
+    certain_matches = [
+        producer
+        for producer in declaring
+        if all(map(producer.mentions_name_part, parts[: pattern.count("/")]))
+    ]
+    if certain_matches and "*" not in pattern:
+        return certain_matches
+    mentioning = [producer for producer in candidates if "" in producer.names or not producer.names]
+    mentioning = [producer for producer in mentioning if all(map(producer.mentions_name_part, parts))]
     # Without a factory in the project, only an installed package can make the asset.
-    return sure + [maker for maker in mentioning if maker.names] or declaring + mentioning
+    return certain_matches + [producer for producer in mentioning if producer.names] or declaring + mentioning
 
 
 def _matches_last_segment(pattern: str, name: str) -> bool:
@@ -198,59 +229,71 @@ def _matches_last_segment(pattern: str, name: str) -> bool:
     return bool(name) and split_asset_name(pattern)[-1] in ("*", "**", split_asset_name(name)[-1])
 
 
-def _iter_asset_producers(checkout: Path, hinted: set[str]) -> Iterator[_AssetProducer]:
-    paths = hinted.union(
-        str(path) for name, path in find_code_files(checkout, ()).items() if not _TEST.search(name)
+def _iter_asset_producers(checkout: Path, hinted_files: set[str]) -> Iterator[_AssetProducer]:
+    paths = hinted_files.union(
+        str(path) for name, path in find_code_files(checkout, ()).items() if not _TEST_FILE.search(name)
     )
-    texts = {path: scan_file(path) for path in sorted(paths) if path.endswith(".py")}
-    for entry in _find_calling_files(texts, "govern"):
+    scanned_files = {path: scan_file(path) for path in sorted(paths) if path.endswith(".py")}
+    for entry in _find_calling_files(scanned_files, "govern"):
         code = ProjectCode(Path(entry))
         for path in sorted(code.reachable):
-            if (text := code.get_scanned_file(path)).assets:
+            if (scanned_file := code.get_scanned_file(path)).assets:
                 yield _AssetProducer(
                     code,
                     path,
                     {path},
-                    {n for func in text.assets for n in _get_declared_asset_names(text, func)},
+                    {
+                        n
+                        for func in scanned_file.assets
+                        for n in _get_declared_asset_names(scanned_file, func)
+                    },
                 )
         has_factory = any(code.get_scanned_file(path).factories for path in code.reachable)
-        computes_names = has_factory or code.asset_factory_files & code.discovered - texts.keys()
+        computes_names = has_factory or code.asset_factory_files & code.discovered - scanned_files.keys()
         yield _AssetProducer(code, entry, code.asset_factory_files, {""} if computes_names else set())
-    for entry in _find_calling_files(texts, "step"):
-        text = texts[entry]
-        names = set(extract_strings(text, "".join(_OUTPUTS.findall(text.code))))
-        is_computed = not names or any("{" in name for name in names) or _COMPUTED.search(text.code)
+    for entry in _find_calling_files(scanned_files, "step"):
+        scanned_file = scanned_files[entry]
+        names = set(extract_strings(scanned_file, "".join(_OUTPUTS.findall(scanned_file.code))))
+        is_computed = (
+            not names or any("{" in name for name in names) or _DYNAMIC_OUTPUTS.search(scanned_file.code)
+        )
         yield _AssetProducer(
             ProjectCode(Path(entry)), entry, {entry}, names | ({""} if is_computed else set())
         )
 
 
-def _get_declared_asset_names(text: ScannedFile, function: str) -> set[str]:
+def _get_declared_asset_names(scanned_file: ScannedFile, function: str) -> set[str]:
     """The names that the decorators of a function give."""
-    decorators = text.assets[function]
+    decorators = scanned_file.assets[function]
     if not re.search(r"multi_asset|_assets\b|\b(?:name|key)\s*=", decorators):
         return {function}
     names = {
-        name for name in extract_strings(text, "".join(_DECLARED.findall(decorators))) if "{" not in name
+        name
+        for name in extract_strings(scanned_file, "".join(_DECLARED_NAME.findall(decorators)))
+        if "{" not in name
     }
     return names | {""} if not names or "multi_asset" in decorators else names
 
 
-def _find_calling_files(texts: Mapping[str, ScannedFile], function: str) -> list[str]:
+def _find_calling_files(scanned_files: Mapping[str, ScannedFile], function: str) -> list[str]:
     """The files that call a function of Comity: by themselves, or through a function of another file."""
 
-    def has_call(text: ScannedFile, package: str, names: Collection[str]) -> bool:
-        bound = [entry for entry in text.imports if package in f"{entry[0]}.{entry[1]}".split(".")]
-        aliases = [alias for _, name, alias in bound if name in names and alias]
-        return bool(bound) and any(
-            re.search(rf"\b{name}\(|@{name}\b", text.code) for name in [*names, *aliases]
+    def has_call(scanned_file: ScannedFile, package: str, names: Collection[str]) -> bool:
+        imports = [entry for entry in scanned_file.imports if package in f"{entry[0]}.{entry[1]}".split(".")]
+        aliases = [alias for _, name, alias in imports if name in names and alias]
+        return bool(imports) and any(
+            re.search(rf"\b{name}\(|@{name}\b", scanned_file.code) for name in [*names, *aliases]
         )
 
-    callers = [path for path, text in texts.items() if has_call(text, "comity", [function])]
+    callers = [
+        path for path, scanned_file in scanned_files.items() if has_call(scanned_file, "comity", [function])
+    ]
     for path in callers:
         module = Path(path.removesuffix("/__init__.py")).stem
-        functions = [name for name, value in texts[path].others.items() if not value]
+        functions = [name for name, value in scanned_files[path].other_names.items() if not value]
         callers += [
-            file for file in texts if file not in callers and has_call(texts[file], module, functions)
+            file
+            for file in scanned_files
+            if file not in callers and has_call(scanned_files[file], module, functions)
         ]
     return callers

@@ -26,20 +26,20 @@ from comity.protocol.decision_inputs.evidence import PCRS, Hardware, HardwareEvi
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import MEMBERS_MAX
 
-PATIENCE_S: Final = 120.0
+COMMAND_TIMEOUT_S: Final = 120.0
 """The time for one command. A chip can need a minute to derive an RSA key."""
-PAUSE_S: Final = 0.02
+RETRY_INTERVAL_S: Final = 0.02
 MESSAGE_BYTES_MAX: Final = 4096
 WRAPPED_BYTES_MAX: Final = 512
 QUOTES_MAX: Final = 5
 
 # Handles and response codes, from part 2 of the TPM 2.0 Library.
 NULL, PASSWORD, ENDORSEMENT = 0x40000007, 0x40000009, 0x4000000B
-BUSY: Final = (0x908, 0x90A, 0x922)
+BUSY_CODES: Final = (0x908, 0x90A, 0x922)
 NO_SUCH_HANDLE: Final = 0x18B
-FULL: Final = {0x902: 0x80000000, 0x903: 0x02000000}
+OUT_OF_MEMORY_CODES: Final = {0x902: 0x80000000, 0x903: 0x02000000}
 """The codes for no space for a key or for a session, each with the first handle of that kind."""
-ADVICE: Final = {
+ERROR_ADVICE: Final = {
     0x100: "Start the TPM first. For swtpm, use `--flags not-need-init,startup-clear`.",
     0x185: "Enable the endorsement hierarchy in the machine's firmware.",
     0x9A2: "Clear the endorsement hierarchy's password with `tpm2_changeauth -c e`.",
@@ -47,20 +47,20 @@ ADVICE: Final = {
 
 ATTESTATION_KEY: Final = bytes.fromhex("0023 000b 00050472 0000 0010 0018 000b 0003 0010 0000 0000")
 """A restricted signing key that cannot leave the TPM: ECDSA on P-256 with SHA-256, with no lockout."""
-_STORAGE: Final = (
+_LOW_RANGE_TEMPLATE: Final = (
     "000b 000300b2 0020 837197674484b3f81a90cc8d46a5d724fd52d76e06520b64f2a1da1b331469aa 0006 0080 0043 0010"
 )
-_HIGH: Final = (
+_HIGH_RANGE_TEMPLATE: Final = (
     "000b 000300f2 0020 ca3d0a99a2b93906f7a3342414efcfb3a385d44cd1fd459089d19b5071c0b7a0 0006 0080 0043 0010"
 )
-LOW_RSA, LOW_ECC, HIGH_FROM = 0x1C00002, 0x1C0000A, 0x1C00012
+LOW_RSA, LOW_ECC, HIGH_RANGE_START = 0x1C00002, 0x1C0000A, 0x1C00012
 CHAIN_INDEXES: Final = range(0x1C00100, 0x1C00108)
 """Where Intel's TPMs keep the authorities that only they have, as certificates that follow each other."""
 ENDORSEMENT_KEYS: Final = {
-    LOW_RSA: (0x81010001, bytes.fromhex(f"0001 {_STORAGE} 0800 00000000"), (256,)),
-    LOW_ECC: (0x81010002, bytes.fromhex(f"0023 {_STORAGE} 0003 0010"), (32, 32)),
-    HIGH_FROM: (0x81010001, bytes.fromhex(f"0001 {_HIGH} 0800 00000000"), (0,)),
-    0x1C00014: (0x81010002, bytes.fromhex(f"0023 {_HIGH} 0003 0010"), (0, 0)),
+    LOW_RSA: (0x81010001, bytes.fromhex(f"0001 {_LOW_RANGE_TEMPLATE} 0800 00000000"), (256,)),
+    LOW_ECC: (0x81010002, bytes.fromhex(f"0023 {_LOW_RANGE_TEMPLATE} 0003 0010"), (32, 32)),
+    HIGH_RANGE_START: (0x81010001, bytes.fromhex(f"0001 {_HIGH_RANGE_TEMPLATE} 0800 00000000"), (0,)),
+    0x1C00014: (0x81010002, bytes.fromhex(f"0023 {_HIGH_RANGE_TEMPLATE} 0003 0010"), (0, 0)),
 }
 """By the index of the certificate: the key's usual handle, TCG's template, and the sizes of the numbers in it."""
 
@@ -83,7 +83,7 @@ class TpmCommandError(ConfigError):
     """The TPM answered a command with an error code."""
 
     def __init__(self, path: Path, command: int, code: int) -> None:
-        advice = ADVICE.get(code, f"To decode it, run `tpm2_rc_decode {code:#x}`.")
+        advice = ERROR_ADVICE.get(code, f"To decode it, run `tpm2_rc_decode {code:#x}`.")
         name = next((known.name for known in TpmCommandCode if known == command), hex(command))
         super().__init__(f"The TPM at {path} rejected {name} with error code {code:#x}. {advice}")
         self.code = code
@@ -100,9 +100,9 @@ def parse_sized_buffer(data: bytes) -> bytes:
 
 def read_with_deadline(deadline: float, descriptor: int, size: int) -> bytes:
     """Return the next bytes of a device, socket or pipe. Raise TimeoutError at the deadline."""
-    waiting = select.poll()
-    waiting.register(descriptor, select.POLLIN)
-    if not waiting.poll(max(0.0, deadline - time.monotonic()) * 1000):
+    poller = select.poll()
+    poller.register(descriptor, select.POLLIN)
+    if not poller.poll(max(0.0, deadline - time.monotonic()) * 1000):
         raise TimeoutError(errno.ETIMEDOUT, "timed out waiting for a response")
     return os.read(descriptor, size)
 
@@ -112,69 +112,69 @@ class TpmConnection:
 
     def __init__(self, path: Path, descriptor: int) -> None:
         self.path, self.descriptor = path, descriptor
-        self.loaded = ExitStack()
+        self.exit_stack = ExitStack()
         self.handles: set[int] = set()
-        self.waiting = False
+        self.is_awaiting_response = False
 
     def send_request(self, request: bytes, deadline: float) -> bytes:
-        if self.waiting:
+        if self.is_awaiting_response:
             raise OSError(errno.EIO, "an earlier command is still waiting for a response")
-        self.waiting = True
+        self.is_awaiting_response = True
         os.write(self.descriptor, request)
-        answer, malformed = b"", OSError(errno.EPROTO, "the response is not a valid TPM 2.0 response")
-        while len(answer) < (size := max(10, int.from_bytes(answer[2:6]))):
+        response, malformed = b"", OSError(errno.EPROTO, "the response is not a valid TPM 2.0 response")
+        while len(response) < (size := max(10, int.from_bytes(response[2:6]))):
             if size > MESSAGE_BYTES_MAX:
                 raise malformed
-            more = read_with_deadline(deadline, self.descriptor, MESSAGE_BYTES_MAX)
-            if not more:
+            chunk = read_with_deadline(deadline, self.descriptor, MESSAGE_BYTES_MAX)
+            if not chunk:
                 raise malformed
-            answer += more
-        self.waiting = False
-        return answer
+            response += chunk
+        self.is_awaiting_response = False
+        return response
 
     def execute_command(
         self, command: int, handles: Sequence[int], body: bytes = b"", *sessions: int
     ) -> bytes:
         """Return the answer after its header. With sessions, the size of the parameters precedes them."""
-        proofs = b"".join(struct.pack(">IHBH", session, 0, 1, 0) for session in sessions)
-        proofs = struct.pack(">I", len(proofs)) + proofs if sessions else b""
-        body = struct.pack(f">I{len(handles)}I", command, *handles) + proofs + body
+        auth_area = b"".join(struct.pack(">IHBH", session, 0, 1, 0) for session in sessions)
+        auth_area = struct.pack(">I", len(auth_area)) + auth_area if sessions else b""
+        body = struct.pack(f">I{len(handles)}I", command, *handles) + auth_area + body
         request = struct.pack(">HI", 0x8002 if sessions else 0x8001, 6 + len(body)) + body
-        deadline = time.monotonic() + PATIENCE_S
-        while code := int.from_bytes((answer := self.send_request(request, deadline))[6:10]):
-            if time.monotonic() > deadline or not (code in BUSY or self.flush_orphaned_handles(code)):
+        deadline = time.monotonic() + COMMAND_TIMEOUT_S
+        while code := int.from_bytes((response := self.send_request(request, deadline))[6:10]):
+            if time.monotonic() > deadline or not (code in BUSY_CODES or self.flush_orphaned_handles(code)):
                 raise TpmCommandError(self.path, command, code)
-            time.sleep(PAUSE_S)
-        return answer[10:]
+            time.sleep(RETRY_INTERVAL_S)
+        return response[10:]
 
     def flush_orphaned_handles(self, code: int) -> bool:
         """Flush the handles that a killed process has left in swtpm, which serves only this connection now."""
-        if code not in FULL or not self.path.is_socket():
+        if code not in OUT_OF_MEMORY_CODES or not self.path.is_socket():
             return False
-        listed = self.execute_command(
-            TpmCommandCode.GetCapability, (), struct.pack(">III", 1, FULL[code], 64)
+        payload = self.execute_command(
+            TpmCommandCode.GetCapability, (), struct.pack(">III", 1, OUT_OF_MEMORY_CODES[code], 64)
         )[9:]
-        left = {handle for (handle,) in struct.iter_unpack(">I", listed)} - self.handles
-        for handle in left:
+        orphaned_handles = {handle for (handle,) in struct.iter_unpack(">I", payload)} - self.handles
+        for handle in orphaned_handles:
             self.flush_handle(handle)
-        return bool(left)
+        return bool(orphaned_handles)
 
     def flush_handle(self, handle: int) -> None:
         self.handles.discard(handle)
         with suppress(OSError, TpmCommandError):
             self.execute_command(TpmCommandCode.FlushContext, [handle])
 
-    def track_handle(self, answer: bytes, until: ExitStack) -> int:
-        handle = int.from_bytes(answer[:4])
+    def track_handle(self, response: bytes, exit_stack: ExitStack) -> int:
+        handle = int.from_bytes(response[:4])
         self.handles.add(handle)
-        until.callback(self.flush_handle, handle)
+        exit_stack.callback(self.flush_handle, handle)
         return handle
 
     def create_primary_key(self, template: bytes) -> tuple[int, bytes]:
         """Derive a key in the endorsement hierarchy. Return its handle and its `TPMT_PUBLIC`."""
         body = encode_sized_buffer(bytes(4)) + encode_sized_buffer(template) + bytes(6)
-        answer = self.execute_command(TpmCommandCode.CreatePrimary, [ENDORSEMENT], body, PASSWORD)
-        return self.track_handle(answer, self.loaded), parse_sized_buffer(answer[8:])
+        response = self.execute_command(TpmCommandCode.CreatePrimary, [ENDORSEMENT], body, PASSWORD)
+        return self.track_handle(response, self.exit_stack), parse_sized_buffer(response[8:])
 
     def read_nv_index(self, index: int) -> bytes:
         """Return the content of an index, or nothing if there is none."""
@@ -182,8 +182,8 @@ class TpmConnection:
             size = int.from_bytes(
                 parse_sized_buffer(self.execute_command(TpmCommandCode.NV_ReadPublic, [index]))[-2:]
             )
-        except TpmCommandError as refused:
-            if refused.code != NO_SUCH_HANDLE:
+        except TpmCommandError as error:
+            if error.code != NO_SUCH_HANDLE:
                 raise
             return b""
         data = b""
@@ -217,14 +217,17 @@ class TpmConnection:
             template + b"".join(encode_sized_buffer(bytes(size)) for size in sizes)
         )[0]
 
-    def unwrap_secret(self, key: int, endorsement_key: int, wrapped: bytes, *, is_high: bool) -> bytes | None:
+    def unwrap_secret(
+        self, key: int, endorsement_key: int, wrapped: bytes, *, is_high_range: bool
+    ) -> bytes | None:
         """A key of the high indexes serves with an empty password. The others need a session with their policy."""
-        with ExitStack() as session_ends:
+        with ExitStack() as session_cleanup:
             session = PASSWORD
-            if not is_high:
+            if not is_high_range:
                 policy = encode_sized_buffer(os.urandom(16)) + bytes.fromhex("0000 01 0010 000b")
                 session = self.track_handle(
-                    self.execute_command(TpmCommandCode.StartAuthSession, [NULL, NULL], policy), session_ends
+                    self.execute_command(TpmCommandCode.StartAuthSession, [NULL, NULL], policy),
+                    session_cleanup,
                 )
                 self.execute_command(TpmCommandCode.PolicySecret, [ENDORSEMENT, session], bytes(10), PASSWORD)
             with suppress(TpmCommandError):
@@ -238,9 +241,9 @@ class TpmConnection:
 
     def read_pcrs(self) -> bytes:
         values = b""
-        for some in (PCRS[:8], PCRS[8:]):  # One answer has at most eight.
-            listed = self.execute_command(TpmCommandCode.PCR_Read, (), _encode_pcr_selection(some))[18:]
-            values += b"".join(listed[at + 2 : at + 34] for at in range(0, len(listed), 34))
+        for pcr_batch in (PCRS[:8], PCRS[8:]):  # One answer has at most eight.
+            payload = self.execute_command(TpmCommandCode.PCR_Read, (), _encode_pcr_selection(pcr_batch))[18:]
+            values += b"".join(payload[at + 2 : at + 34] for at in range(0, len(payload), 34))
         if len(values) != 32 * len(PCRS):
             raise ConfigError(
                 f"The TPM at {self.path} has no SHA-256 PCR bank (the set of registers that store boot"
@@ -255,12 +258,12 @@ def _encode_pcr_selection(registers: Sequence[int]) -> bytes:
 
 def _open_device(path: Path) -> int:
     """Open the TPM, and wait while other processes have it."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + COMMAND_TIMEOUT_S
     while True:
         try:
             if path.is_socket():
                 with socket.socket(socket.AF_UNIX) as stream:
-                    stream.settimeout(PATIENCE_S)
+                    stream.settimeout(COMMAND_TIMEOUT_S)
                     stream.connect(str(path))
                     return stream.detach()
             if path.exists() and not path.is_char_device():
@@ -269,15 +272,15 @@ def _open_device(path: Path) -> int:
         except OSError as error:
             if error.errno not in (errno.EAGAIN, errno.EBUSY) or time.monotonic() > deadline:
                 raise
-        time.sleep(PAUSE_S)
+        time.sleep(RETRY_INTERVAL_S)
 
 
 @contextmanager
 def connect_to_tpm(path: Path) -> Generator[TpmConnection]:
     try:
         connection = TpmConnection(path, _open_device(path))
-        connection.loaded.callback(os.close, connection.descriptor)
-        with connection.loaded:
+        connection.exit_stack.callback(os.close, connection.descriptor)
+        with connection.exit_stack:
             yield connection
     except (OSError, struct.error) as error:
         reason = error.strerror if isinstance(error, OSError) else "its response was truncated"
@@ -291,8 +294,8 @@ def connect_to_tpm(path: Path) -> Generator[TpmConnection]:
 def _read_certificate(file: Path) -> tuple[int, bytes]:
     """Read a certificate from the maker's service. Return the index whose template its key has, and its DER."""
     try:
-        with file.open("rb") as opened:
-            data = opened.read(4 * MESSAGE_BYTES_MAX)
+        with file.open("rb") as stream:
+            data = stream.read(4 * MESSAGE_BYTES_MAX)
         if block := re.search(rb"-----BEGIN CERTIFICATE-----([^-]+)", data.replace(b"\0", b"")):
             data = base64.b64decode(block[1])
     except (OSError, ValueError) as error:
@@ -329,33 +332,36 @@ class Tpm:
         with connect_to_tpm(self.path) as tpm:
             index, certificate = self._get_endorsement_certificate(tpm)
             key, public = tpm.create_primary_key(ATTESTATION_KEY)
-            opened: list[bytes | None] = []
+            unwrapped_secrets: list[bytes | None] = []
             if certificate and wrapped:
                 parent = tpm.load_endorsement_key(index, certificate)
-                fitting = (blob for blob in wrapped if len(blob) <= WRAPPED_BYTES_MAX)
-                opened = [
-                    tpm.unwrap_secret(key, parent, blob, is_high=index >= HIGH_FROM) for blob in fitting
+                valid_blobs = (blob for blob in wrapped if len(blob) <= WRAPPED_BYTES_MAX)
+                unwrapped_secrets = [
+                    tpm.unwrap_secret(key, parent, blob, is_high_range=index >= HIGH_RANGE_START)
+                    for blob in valid_blobs
                 ]
             certificates = (
                 tuple(filter(None, (certificate, tpm.read_ca_certificates()))) if certificate else ()
             )
             for _ in range(QUOTES_MAX):
                 registers = tpm.read_pcrs()
-                answer = tpm.execute_command(
+                response = tpm.execute_command(
                     TpmCommandCode.Quote,
                     [key],
                     encode_sized_buffer(nonce) + b"\x00\x10" + _encode_pcr_selection(PCRS),
                     PASSWORD,
                 )
-                report = parse_sized_buffer(answer[4:])
+                report = parse_sized_buffer(response[4:])
                 if report.endswith(hashlib.sha256(registers).digest()):
                     return HardwareEvidence(
                         report=report,
                         certificates=certificates,
-                        signature=answer[6 + len(report) : 4 + int.from_bytes(answer[:4])],
+                        signature=response[6 + len(report) : 4 + int.from_bytes(response[:4])],
                         key=public,
                         registers=registers,
-                        secrets=tuple(secret for secret in opened if secret is not None)[:MEMBERS_MAX],
+                        secrets=tuple(secret for secret in unwrapped_secrets if secret is not None)[
+                            :MEMBERS_MAX
+                        ],
                     )
         raise ConfigError(
             f"The measurement registers (PCRs) of the TPM at {self.path} changed during all {QUOTES_MAX}"

@@ -16,15 +16,15 @@ _WRITERS: Final = re.compile(
     # boto3, fsspec, the clients of other clouds, and pathlib
     r"|upload_(file|fileobj|part|blob|from_\w+)|put_(object|file)|pipe_file|write_(text|bytes)|writeTo"
 )
-_TARGETS: Final = re.compile(r"(\w+_)?(path|file|buf|buffer)(_or_\w+)?|where|sink|dest")
+_TARGET_KEYWORDS: Final = re.compile(r"(\w+_)?(path|file|buf|buffer)(_or_\w+)?|where|sink|dest")
 """The keywords for the target of a writer."""
-_WITHOUT_TARGET: Final = re.compile(
+_OPTIONAL_TARGET_WRITERS: Final = re.compile(
     r"to_(csv|json|parquet|orc|xml|html|markdown|latex)|write_(csv|json|ndjson|ipc)"
 )
 """These return the text or the bytes if they get no target."""
 _BUFFER: Final = re.compile(r"\b(StringIO|BytesIO|BufferOutputStream)\b")
-_SENDERS: Final = {"put", "pipe", "post", "upload"}
-_REMOTE: Final = re.compile(
+_UPLOAD_METHODS: Final = {"put", "pipe", "post", "upload"}
+_REMOTE_RECEIVER: Final = re.compile(
     r"(?<![a-z])(fs|s3|gcs|sftp|fsspec|s3fs|gcsfs|boto3|requests|httpx|session|client|bucket)(?![a-z])|filesystem",
     re.IGNORECASE,
 )
@@ -37,7 +37,7 @@ _COPY_TO: Final = re.compile(
 """In lower case, a file has to follow: "copy the rows to the partner" is a message."""
 
 
-def identify_write_call(call: ast.Call, name: str, origin: Callable[[ast.expr], str]) -> str:
+def identify_write_call(call: ast.Call, name: str, describe_origin: Callable[[ast.expr], str]) -> str:
     """The name under which a call is reported; empty if it writes nothing.
 
     Args:
@@ -47,8 +47,8 @@ def identify_write_call(call: ast.Call, name: str, origin: Callable[[ast.expr], 
     receiver = call.func.value if isinstance(call.func, ast.Attribute) else call.func
     if name == "open":
         return name if _is_opened_for_writing(call) else ""
-    if name in _SENDERS:
-        return name if _REMOTE.search(origin(receiver)) else ""
+    if name in _UPLOAD_METHODS:
+        return name if _REMOTE_RECEIVER.search(describe_origin(receiver)) else ""
     if isinstance(receiver, ast.Attribute) and receiver.attr in ("write", "writeStream"):
         # Spark: `frame.write.parquet(...)`.
         return receiver.attr
@@ -56,15 +56,15 @@ def identify_write_call(call: ast.Call, name: str, origin: Callable[[ast.expr], 
         return ""
     targets = [
         *call.args[:2],
-        *(word.value for word in call.keywords if _TARGETS.fullmatch(word.arg or "path")),
+        *(keyword.value for keyword in call.keywords if _TARGET_KEYWORDS.fullmatch(keyword.arg or "path")),
     ]
     targets = [target for target in targets if not _is_none(target)]
     if not targets:
-        return "" if _WITHOUT_TARGET.fullmatch(name) else name
+        return "" if _OPTIONAL_TARGET_WRITERS.fullmatch(name) else name
     if name.startswith(("upload_", "put_", "pipe_", "write_text", "write_bytes")):
         # Their buffer is the source.
         return name
-    return "" if any(_BUFFER.search(origin(target)) for target in targets) else name
+    return "" if any(_BUFFER.search(describe_origin(target)) for target in targets) else name
 
 
 def is_file_export_sql(text: str) -> bool:
@@ -74,8 +74,8 @@ def is_file_export_sql(text: str) -> bool:
 
 def _is_opened_for_writing(call: ast.Call) -> bool:
     """The mode comes second, or first in a method of a path."""
-    places = call.args[:2] if isinstance(call.func, ast.Attribute) else call.args[1:2]
-    modes = [*places, *(word.value for word in call.keywords if word.arg == "mode")]
+    positional_args = call.args[:2] if isinstance(call.func, ast.Attribute) else call.args[1:2]
+    modes = [*positional_args, *(keyword.value for keyword in call.keywords if keyword.arg == "mode")]
     return any(_WRITING_MODE.fullmatch(str(mode.value)) for mode in modes if isinstance(mode, ast.Constant))
 
 

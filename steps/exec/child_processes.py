@@ -22,14 +22,14 @@ from pathlib import Path
 from types import FrameType
 from typing import Final
 
-LEFT_WAIT_S: Final = 60.0
+LEFTOVER_WAIT_S: Final = 60.0
 """Longest wait for processes that a command leaves running. The command itself has to wait for slower ones."""
-_UNSAID_S: Final = 1.0
+_SILENT_WAIT_S: Final = 1.0
 """A shorter wait is not reported, because most processes end with the command."""
-_PAUSE_S: Final = 0.02
-SIGNALLED: Final = 128
+_POLL_INTERVAL_S: Final = 0.02
+SIGNAL_EXIT_BASE: Final = 128
 """The exit status in a shell is this, plus the number of the signal that ended the program."""
-_PASSED_ON: Final = (
+_FORWARDED_SIGNALS: Final = (
     signal.SIGTERM,
     signal.SIGHUP,
     signal.SIGINT,
@@ -37,11 +37,11 @@ _PASSED_ON: Final = (
     signal.SIGUSR1,
     signal.SIGUSR2,
 )
-_OF_A_TERMINAL: Final = frozenset({signal.SIGINT, signal.SIGQUIT})
+_TERMINAL_SIGNALS: Final = frozenset({signal.SIGINT, signal.SIGQUIT})
 """A terminal also sends these to the command. If they were passed on, they would arrive twice."""
-_CHILDREN: Final = Path("/proc/thread-self/children")
+_CHILDREN_FILE: Final = Path("/proc/thread-self/children")
 """The children of this thread. It is the first thread, which also gets the adopted processes."""
-_WOKEN_BYTES: Final = 4_096
+_WAKEUP_READ_BYTES: Final = 4_096
 _SET_CHILD_SUBREAPER: Final = 36
 """prctl(2): descendants of this process become its children when their parent ends."""
 
@@ -56,16 +56,16 @@ class CommandExit:
     """
 
     status: int
-    left: bool = False
+    has_leftovers: bool = False
 
 
 def run_command(
     command: Sequence[str],
     variables: Mapping[str, str],
-    say: Callable[[str], None],
+    notify: Callable[[str], None],
     output: int | None = None,
 ) -> CommandExit:
-    """Run a command, and wait at most `LEFT_WAIT_S` for processes that it leaves running.
+    """Run a command, and wait at most `LEFTOVER_WAIT_S` for processes that it leaves running.
 
     This process may have replaced a shell with `exec`, and still have the shell's children. They do not belong to the
     command.
@@ -75,78 +75,85 @@ def run_command(
         say: gets a line if this waits for processes that are left.
         output: file descriptor for the standard output of the command, if it is not that of this process.
     """
-    adopts = _try_become_subreaper()
-    with _forward_signals() as signals, _track_leftover_processes(adopts=adopts) as (inherited, is_left):
+    is_subreaper = _try_become_subreaper()
+    with (
+        _forward_signals() as forwarder,
+        _track_leftover_processes(is_subreaper=is_subreaper) as (inherited_fds, check_leftovers),
+    ):
         process = subprocess.Popen(  # noqa: S603  the command is what the caller asks for
-            list(command), env={**os.environ, **variables}, stdout=output, pass_fds=inherited
+            list(command), env={**os.environ, **variables}, stdout=output, pass_fds=inherited_fds
         )
-        signals.attach_process(process)
-        status = _wait_for_exit(process, signals, adopts=adopts)
+        forwarder.attach_process(process)
+        status = _wait_for_exit(process, forwarder, is_subreaper=is_subreaper)
         if status != 0:
-            return CommandExit(SIGNALLED - status if status < 0 else status)
-        left = _has_leftovers_after_wait(is_left, signals, _UNSAID_S)
-        if left and not signals.late:
-            say(f"waiting up to {LEFT_WAIT_S:g} s for the command's child processes to exit")
-            left = _has_leftovers_after_wait(is_left, signals, LEFT_WAIT_S)
-        return CommandExit(0, left)
+            return CommandExit(SIGNAL_EXIT_BASE - status if status < 0 else status)
+        has_leftovers = _has_leftovers_after_wait(check_leftovers, forwarder, _SILENT_WAIT_S)
+        if has_leftovers and not forwarder.has_late_signal:
+            notify(f"waiting up to {LEFTOVER_WAIT_S:g} s for the command's child processes to exit")
+            has_leftovers = _has_leftovers_after_wait(check_leftovers, forwarder, LEFTOVER_WAIT_S)
+        return CommandExit(0, has_leftovers)
 
 
-def _has_leftovers_after_wait(is_left: Callable[[], bool], signals: _SignalForwarder, wait_s: float) -> bool:
+def _has_leftovers_after_wait(
+    check_leftovers: Callable[[], bool], forwarder: _SignalForwarder, wait_s: float
+) -> bool:
     """Whether processes are still left when the time is up, or when a signal ends the wait."""
     deadline = time.monotonic() + wait_s
-    while is_left():
-        if signals.late or time.monotonic() > deadline:
+    while check_leftovers():
+        if forwarder.has_late_signal or time.monotonic() > deadline:
             return True
-        time.sleep(_PAUSE_S)
+        time.sleep(_POLL_INTERVAL_S)
     return False
 
 
 @contextmanager
 def _track_leftover_processes(
-    *, adopts: bool
+    *, is_subreaper: bool
 ) -> Generator[tuple[tuple[int, ...], Callable[[], bool]], None, None]:
     """The file descriptors that the command must inherit, and a check whether it left processes running."""
-    if adopts:
+    if is_subreaper:
         yield (), _has_children
         return
-    ours, theirs = os.pipe()
+    read_fd, write_fd = os.pipe()
 
     def is_pipe_still_open() -> bool:
-        nonlocal theirs
-        if theirs >= 0:
-            os.close(theirs)
-            theirs = -1
+        nonlocal write_fd
+        if write_fd >= 0:
+            os.close(write_fd)
+            write_fd = -1
         # Nobody writes to the pipe. It becomes readable when its other end is closed everywhere.
-        return not select.select([ours], [], [], 0)[0]
+        return not select.select([read_fd], [], [], 0)[0]
 
     try:
-        yield (theirs,), is_pipe_still_open
+        yield (write_fd,), is_pipe_still_open
     finally:
-        for handle in (ours, theirs):
+        for handle in (read_fd, write_fd):
             if handle >= 0:
                 os.close(handle)
 
 
 def _try_become_subreaper() -> bool:
     """Have this process adopt descendants whose parent ends. Returns whether it does, and has no other children."""
-    if sys.platform != "linux" or not _CHILDREN.exists() or _has_children():
+    if sys.platform != "linux" or not _CHILDREN_FILE.exists() or _has_children():
         return False
-    adopted: int = ctypes.CDLL(None).prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-    return adopted == 0
+    result: int = ctypes.CDLL(None).prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    return result == 0
 
 
-def _wait_for_exit(process: subprocess.Popen[bytes], signals: _SignalForwarder, *, adopts: bool) -> int:
+def _wait_for_exit(
+    process: subprocess.Popen[bytes], forwarder: _SignalForwarder, *, is_subreaper: bool
+) -> int:
     """Wait for a command, and return its exit status.
 
     Adopted processes that end before it are reaped. Otherwise a command that waits for one of them to disappear would
     wait forever.
     """
     while process.poll() is None:
-        if adopts:
-            for child in _CHILDREN.read_text().split():
+        if is_subreaper:
+            for child in _CHILDREN_FILE.read_text().split():
                 if int(child) != process.pid:
                     os.waitpid(int(child), os.WNOHANG)
-        signals.wait_for_signal()
+        forwarder.wait_for_signal()
     return process.returncode
 
 
@@ -158,7 +165,7 @@ def _has_children() -> bool:
     except ChildProcessError:
         return False
     # None of them disappears meanwhile, because nobody else reaps them.
-    return any(os.getsid(int(child)) == os.getsid(0) for child in _CHILDREN.read_text().split())
+    return any(os.getsid(int(child)) == os.getsid(0) for child in _CHILDREN_FILE.read_text().split())
 
 
 @dataclass(slots=True)
@@ -169,66 +176,68 @@ class _SignalForwarder:
     has arrived, or a child has ended.
     """
 
-    woken: int
-    late: bool = False
+    wakeup_fd: int
+    has_late_signal: bool = False
     _process: subprocess.Popen[bytes] | None = None
-    _waiting: list[int] = field(default_factory=list[int])
+    _pending_signals: list[int] = field(default_factory=list[int])
 
     def attach_process(self, process: subprocess.Popen[bytes]) -> None:
         self._process = process
-        for number in self._waiting:
-            self._forward_signal(process, number)
+        for signum in self._pending_signals:
+            self._forward_signal(process, signum)
 
     def wait_for_signal(self) -> None:
         """Wait for a signal that has arrived since the last call.
 
         This does not wait for a child: a signal that arrives just before such a call would be noticed only after it.
         """
-        select.select([self.woken], [], [])
-        os.read(self.woken, _WOKEN_BYTES)
+        select.select([self.wakeup_fd], [], [])
+        os.read(self.wakeup_fd, _WAKEUP_READ_BYTES)
 
-    def handle_signal(self, number: int, _frame: FrameType | None) -> None:
+    def handle_signal(self, signum: int, _frame: FrameType | None) -> None:
         process = self._process
         if process is not None and process.returncode is not None:
-            self.late = True
-        elif number in _OF_A_TERMINAL and os.isatty(0):
+            self.has_late_signal = True
+        elif signum in _TERMINAL_SIGNALS and os.isatty(0):
             return
         elif process is None:
-            self._waiting.append(number)
+            self._pending_signals.append(signum)
         else:
-            self._forward_signal(process, number)
+            self._forward_signal(process, signum)
 
-    def _forward_signal(self, process: subprocess.Popen[bytes], number: int) -> None:
+    def _forward_signal(self, process: subprocess.Popen[bytes], signum: int) -> None:
         try:
-            os.kill(process.pid, number)
+            os.kill(process.pid, signum)
         except ProcessLookupError:
             # The command has ended. Its exit status will be read next.
-            self.late = True
+            self.has_late_signal = True
         except PermissionError:
             # The command runs as another user, as with `sudo`. It ends by itself.
             return
 
 
-def _handle_sigchld(_number: int, _frame: FrameType | None) -> None:
+def _handle_sigchld(_signum: int, _frame: FrameType | None) -> None:
     """Do nothing: `woken` becomes readable when the signal arrives."""
 
 
 @contextmanager
 def _forward_signals() -> Generator[_SignalForwarder, None, None]:
-    woken, wakes = os.pipe()
-    os.set_blocking(wakes, False)
-    signals = _SignalForwarder(woken)
+    wakeup_read_fd, wakeup_write_fd = os.pipe()
+    os.set_blocking(wakeup_write_fd, False)
+    forwarder = _SignalForwarder(wakeup_read_fd)
     # Signals that are ignored, as under nohup, stay ignored in the command.
-    heard = [number for number in _PASSED_ON if signal.getsignal(number) is not signal.SIG_IGN]
-    before = {number: signal.signal(number, signals.handle_signal) for number in heard}
+    handled_signals = [
+        signum for signum in _FORWARDED_SIGNALS if signal.getsignal(signum) is not signal.SIG_IGN
+    ]
+    previous_handlers = {signum: signal.signal(signum, forwarder.handle_signal) for signum in handled_signals}
     # Some programs start others with SIGCHLD ignored. Then the system would report no exit status of the command.
-    before[signal.SIGCHLD] = signal.signal(signal.SIGCHLD, _handle_sigchld)
-    wakeup_before = signal.set_wakeup_fd(wakes, warn_on_full_buffer=False)
+    previous_handlers[signal.SIGCHLD] = signal.signal(signal.SIGCHLD, _handle_sigchld)
+    previous_wakeup_fd = signal.set_wakeup_fd(wakeup_write_fd, warn_on_full_buffer=False)
     try:
-        yield signals
+        yield forwarder
     finally:
-        signal.set_wakeup_fd(wakeup_before)
-        for number, handler in before.items():
-            signal.signal(number, handler)
-        os.close(woken)
-        os.close(wakes)
+        signal.set_wakeup_fd(previous_wakeup_fd)
+        for signum, handler in previous_handlers.items():
+            signal.signal(signum, handler)
+        os.close(wakeup_read_fd)
+        os.close(wakeup_write_fd)

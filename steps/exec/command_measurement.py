@@ -35,7 +35,7 @@ class ProcessMeasurement:
     files: int
     context: StepMeasurement | None
     source: list[dict[str, str]]
-    """As `command_source` gives it."""
+    """As `hash_command_source` gives it."""
 
 
 def resolve_executable(command: Sequence[str]) -> Path:
@@ -46,35 +46,41 @@ def resolve_executable(command: Sequence[str]) -> Path:
     return Path(program)
 
 
-def measure_process(command: Sequence[str], folder: Path, names: Sequence[str]) -> ProcessMeasurement:
-    """Measure a command and the files and folders that are named as its code. Raises as `hashed_files`."""
-    paths = (path for name in names for path in _iter_code_files(folder / name))
-    listed = hash_code_files(
-        paths, folder, f"the code ({', '.join(names)})", "List only source files in `code`."
+def measure_process(command: Sequence[str], folder: Path, code_paths: Sequence[str]) -> ProcessMeasurement:
+    """Measure a command and the files and folders that are named as its code. Raises as `hash_code_files`."""
+    paths = (path for name in code_paths for path in _iter_code_files(folder / name))
+    hashed_entries = hash_code_files(
+        paths, folder, f"the code ({', '.join(code_paths)})", "List only source files in `code`."
     )
-    words = [word.encode("utf-8", "surrogateescape") for word in command]
-    digest = sha256(encode({"domain": PROCESS_DOMAIN, "command": words, "files": listed})).hex()
+    encoded_args = [arg.encode("utf-8", "surrogateescape") for arg in command]
+    digest = sha256(
+        encode({"domain": PROCESS_DOMAIN, "command": encoded_args, "files": hashed_entries})
+    ).hex()
     context = None
     if is_current_interpreter(resolve_executable(command)):
-        context = measure_context(CodeMeasurement(folder, digest, len(listed)))
-    return ProcessMeasurement(digest, len(listed), context, hash_command_source(command, folder, names))
+        context = measure_context(CodeMeasurement(folder, digest, len(hashed_entries)))
+    return ProcessMeasurement(
+        digest, len(hashed_entries), context, hash_command_source(command, folder, code_paths)
+    )
 
 
-def hash_command_source(command: Sequence[str], folder: Path, names: Sequence[str]) -> list[dict[str, str]]:
+def hash_command_source(
+    command: Sequence[str], folder: Path, code_paths: Sequence[str]
+) -> list[dict[str, str]]:
     """The lists that reviews name: the digest of a command's words, and the files of its code. Raises `ConfigError`."""
-    words = sha256(encode([word.encode("utf-8", "surrogateescape") for word in command]))
+    command_digest = sha256(encode([arg.encode("utf-8", "surrogateescape") for arg in command]))
     try:
-        paths = (path for name in names for path in _iter_code_files(folder / name))
+        paths = (path for name in code_paths for path in _iter_code_files(folder / name))
         files = {os.path.relpath(path, folder): hash_text_file(path) for path in paths}
     except OSError as exc:
-        raise ConfigError(f"Cannot hash the code ({', '.join(names)}): {exc}") from exc
-    return [{"(command)": words.hex()}, files]
+        raise ConfigError(f"Cannot hash the code ({', '.join(code_paths)}): {exc}") from exc
+    return [{"(command)": command_digest.hex()}, files]
 
 
 def explain_unreviewable_source(command: Sequence[str], folder: Path, source: list[dict[str, str]]) -> str:
     """Why a source evidently lacks the script that its command runs; otherwise an empty text."""
-    words = command[1:] if "/" not in command[0] or Path(command[0]).parent.name == "bin" else command
-    scripts = [word for word in words if os.path.isfile(word)]  # noqa: PTH113  # a word can be too long for a path
+    args = command[1:] if "/" not in command[0] or Path(command[0]).parent.name == "bin" else command
+    scripts = [arg for arg in args if os.path.isfile(arg)]  # noqa: PTH113  # a word can be too long for a path
     code = {os.path.realpath(folder / name) for name in source[1]}
     if not code or (scripts and code.isdisjoint(map(os.path.realpath, scripts))):
         return f"`code` in the intent file does not list {scripts[0] if scripts else 'any files'}"
@@ -82,14 +88,16 @@ def explain_unreviewable_source(command: Sequence[str], folder: Path, source: li
 
 
 def hash_source_for_review(intent_file: Path, command: Sequence[str]) -> list[dict[str, str]]:
-    """As `command_source`, for a reviewer. An intent file that names no code raises `ConfigError`."""
+    """As `hash_command_source`, for a reviewer. An intent file that names no code raises `ConfigError`."""
     try:
-        names = msgspec.convert(tomllib.loads(intent_file.read_text("utf-8-sig")).get("code", []), list[str])
+        code_paths = msgspec.convert(
+            tomllib.loads(intent_file.read_text("utf-8-sig")).get("code", []), list[str]
+        )
     except (OSError, ValueError) as exc:
         raise ConfigError(f"{intent_file} is not a valid intent file: {exc}") from exc
-    if not names:
+    if not code_paths:
         raise ConfigError(f"{intent_file} lists no code to review. Add the command's source files to `code`.")
-    return hash_command_source(command, intent_file.resolve().parent, names)
+    return hash_command_source(command, intent_file.resolve().parent, code_paths)
 
 
 def is_current_interpreter(program: Path) -> bool:
@@ -98,9 +106,15 @@ def is_current_interpreter(program: Path) -> bool:
     The folder counts, because the interpreter of an environment is a link to one that other environments use, too.
     So does the folder above, in which Python looks for its environment. A link to a whole environment changes nothing.
     """
-    here = Path(sys.executable)
-    pairs = ((program, here), (program.parent, here.parent), (program.parent.parent, here.parent.parent))
-    return all(its.resolve() == own.resolve() for its, own in pairs)
+    interpreter = Path(sys.executable)
+    pairs = (
+        (program, interpreter),
+        (program.parent, interpreter.parent),
+        (program.parent.parent, interpreter.parent.parent),
+    )
+    return all(
+        program_path.resolve() == interpreter_path.resolve() for program_path, interpreter_path in pairs
+    )
 
 
 def _iter_code_files(path: Path) -> Iterator[Path]:

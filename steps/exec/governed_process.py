@@ -32,7 +32,7 @@ from comity.node.client import (
 from comity.node.client.step_schemas import StepOutcome
 from comity.node.client.version_responses import ExecReport, OutputState
 from comity.protocol.decision_inputs.execution_modes import ExecutionMode
-from comity.protocol.decision_inputs.value_obligations import CONDITIONS
+from comity.protocol.decision_inputs.value_obligations import ROW_FILTERS
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import quote_asset_for_shell
 from comity.protocol.serialization.toml_document import TomlDocument
@@ -50,7 +50,7 @@ from comity.steps.exec.intent_file import PlannedOutput, ProcessPlan, read_plan
 from comity.steps.exec.work_folder import open_work_folder, prepare_file
 from comity.steps.lifecycle.errors import StepDeferred, StepError
 from comity.steps.lifecycle.exports import report_audit_mode_output
-from comity.steps.lifecycle.permit_requests import GOES_AHEAD, WAIT_SLICE_S, request_decision
+from comity.steps.lifecycle.permit_requests import RUNNABLE_OUTCOMES, WAIT_SLICE_S, request_decision
 from comity.steps.lifecycle.staged_output import StagedOutput
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
@@ -157,21 +157,26 @@ class _CommandLifecycle(StepLifecycle):
     """The course of a command. Its code is the command with the files that the plan names."""
 
     plan: ProcessPlan
-    measured: ProcessMeasurement
-    _is_same: bool | None = None
+    measurement: ProcessMeasurement
+    _is_code_unchanged: bool | None = None
 
     def require_code_unchanged(self) -> None:
         """Check once that code and packages are as in the intent. Code that cannot be measured counts as changed."""
-        if self._is_same is None:
-            self._is_same = False
+        if self._is_code_unchanged is None:
+            self._is_code_unchanged = False
             with contextlib.suppress(ConfigError):
-                again = measure_process(self.plan.command, Path(self.plan.folder), self.plan.code)
-                if (again.digest, again.source) == (self.measured.digest, self.measured.source):
-                    has_packages = self.measured.context is not None
-                    self._is_same = (
+                current_measurement = measure_process(
+                    self.plan.command, Path(self.plan.folder), self.plan.code
+                )
+                if (current_measurement.digest, current_measurement.source) == (
+                    self.measurement.digest,
+                    self.measurement.source,
+                ):
+                    has_packages = self.measurement.context is not None
+                    self._is_code_unchanged = (
                         not has_packages or measure_distributions(sys.path) == get_process_distributions()
                     )
-        if not self._is_same:
+        if not self._is_code_unchanged:
             message = "The command's source files or installed packages changed while it was running."
             raise UnwritableError(CodedReason("context_drifted", message=message))
 
@@ -182,135 +187,149 @@ class _ProcessRunner:
 
     plan: ProcessPlan
     client: RetryingClient
-    say: NotifyCallback
+    notify: NotifyCallback
 
     def run(self) -> ProcessReport:
         plan = self.plan
         governed = read_governed_assets(find_configured_node(plan.home))
         if causes := find_foreign_output_causes([output.asset for output in plan.outputs.values()], governed):
             return self._build_initial_report(StepResponse(intent="", outcome="refuse", causes=causes))
-        measured = measure_process(plan.command, Path(plan.folder), plan.code)
+        measurement = measure_process(plan.command, Path(plan.folder), plan.code)
         for output in plan.outputs.values():
             store = plan.create_store(output)
-            store.primary_storage.place.commit_pending(store.file)
+            store.primary_storage.asset_folder.commit_pending(store.file)
             recover_interrupted_writes(
                 self.client, store.get_own_asset(output.asset, (output.asset,)), output.partition
             )
-        form = self._build_step_request(measured)
-        if not (lacking := explain_unreviewable_source(plan.command, Path(plan.folder), measured.source)):
-            lists = {output.asset: [0, 1] for output in form.outputs}
-            form = replace(form, sources=SourceManifest(measured.source, lists))
-        answer = request_decision(self.client, form, plan.wait_s, self._notify_waiting, Path(plan.folder))
-        if lacking and any(need.code == "code_review" for need in answer.needs):
-            self.say(f"no code review can apply to this command, because {lacking}")
-        report = self._build_initial_report(answer)
-        if answer.outcome not in GOES_AHEAD:
+        request = self._build_step_request(measurement)
+        if not (
+            review_problem := explain_unreviewable_source(plan.command, Path(plan.folder), measurement.source)
+        ):
+            lists = {output.asset: [0, 1] for output in request.outputs}
+            request = replace(request, sources=SourceManifest(measurement.source, lists))
+        response = request_decision(
+            self.client, request, plan.wait_s, self._notify_waiting, Path(plan.folder)
+        )
+        if review_problem and any(need.code == "code_review" for need in response.needs):
+            self.notify(f"no code review can apply to this command, because {review_problem}")
+        report = self._build_initial_report(response)
+        if response.outcome not in RUNNABLE_OUTCOMES:
             return report
-        course = _CommandLifecycle(
+        lifecycle = _CommandLifecycle(
             self.client,
-            form,
-            answer,
+            request,
+            response,
             wait_max_s=plan.wait_s,
             project=Path(plan.folder),
             plan=plan,
-            measured=measured,
+            measurement=measurement,
         )
         try:
-            self._run_and_commit(course, report)
+            self._run_and_commit(lifecycle, report)
         except UnwritableError as exc:
             report.outcome, report.causes = "refuse", [exc.cause]
-            course.report_stop(exc.cause.describe(), [exc.cause.code])
+            lifecycle.report_stop(exc.cause.describe(), [exc.cause.code])
         except StepError as exc:
             if exc.is_local:
-                course.report_stop(str(exc), exc.codes)
+                lifecycle.report_stop(str(exc), exc.codes)
             if exc.node_error is not None:
                 raise exc.node_error from exc
             # This machine does not start the command, although the members permit something.
             report.outcome, report.causes = "defer" if isinstance(exc, StepDeferred) else "refuse", exc.causes
             report.intent, report.needs = exc.intent or report.intent, exc.needs
-        course.exports.report_blocking_personal_columns(
+        lifecycle.exports.report_blocking_personal_columns(
             cause for output in report.outputs.values() for cause in output.causes
         )
         return report
 
-    def _run_and_commit(self, course: StepLifecycle, report: ProcessReport) -> None:
+    def _run_and_commit(self, lifecycle: StepLifecycle, report: ProcessReport) -> None:
         """Run the command, and settle its outputs.
 
         Raises:
             StepError, UnwritableError: the command is not started, or a copy of a column stops all outputs.
         """
-        plan, permitted = self.plan, self._get_permitted_outputs(course)
-        course.sealable.update(output.asset for output in permitted.values())
-        near = plan.resolve_path(next(iter(plan.outputs.values())).file)
+        plan, permitted = self.plan, self._get_permitted_outputs(lifecycle)
+        lifecycle.sealable_assets.update(output.asset for output in permitted.values())
+        first_output_path = plan.resolve_path(next(iter(plan.outputs.values())).file)
         with contextlib.ExitStack() as folders:
 
             @cache
             def get_work_folder(is_sealed: bool, /) -> Path:  # noqa: FBT001
-                return folders.enter_context(open_work_folder(None if is_sealed else near))
+                return folders.enter_context(open_work_folder(None if is_sealed else first_output_path))
 
-            variables = self._copy_inputs(get_work_folder, course, report)
-            places = {
+            variables = self._copy_inputs(get_work_folder, lifecycle, report)
+            work_paths = {
                 name: prepare_file(
-                    get_work_folder(course.has_sealed_data), "outputs", name, plan.resolve_path(planned.file)
+                    get_work_folder(lifecycle.has_sealed_data),
+                    "outputs",
+                    name,
+                    plan.resolve_path(planned.file),
                 )
                 for name, planned in plan.outputs.items()
             }
-            variables |= {_get_output_variable_name(name): str(place) for name, place in places.items()}
-            course.start(list(permitted.values()), has_read=bool(report.inputs))
-            report.intent, report.permit = course.answer.intent, course.answer.permit
-            self.client.enable_retries(self.say)
-            variables |= self._build_permit_variables(course.answer, permitted)
+            variables |= {
+                _get_output_variable_name(name): str(work_path) for name, work_path in work_paths.items()
+            }
+            lifecycle.start(list(permitted.values()), has_read=bool(report.inputs))
+            report.intent, report.permit = lifecycle.response.intent, lifecycle.response.permit
+            self.client.enable_retries(self.notify)
+            variables |= self._build_permit_variables(lifecycle.response, permitted)
             descriptor = sys.stderr.fileno() if plan.quiet_output else None
-            ended = run_command(plan.command, variables, self.say, descriptor)
-            report.status = ended.status
+            command_exit = run_command(plan.command, variables, self.notify, descriptor)
+            report.status = command_exit.status
             if report.status != 0:
-                course.report_failure()
+                lifecycle.report_failure()
                 return
             outputs = [
                 _CommandOutput(
-                    name, plan.outputs[name], plan.create_store(plan.outputs[name]), place, ended.left
+                    name,
+                    plan.outputs[name],
+                    plan.create_store(plan.outputs[name]),
+                    work_path,
+                    command_exit.has_leftovers,
                 )
-                for name, place in places.items()
+                for name, work_path in work_paths.items()
             ]
             # A copy of a column needs its decision before anything is stored.
             for output in outputs:
-                output.check_for_copied_columns(course)
-            report.outcome, report.causes = course.answer.outcome, list(course.answer.causes)
-            report.intent, report.permit = course.answer.intent, course.answer.permit
+                output.check_for_copied_columns(lifecycle)
+            report.outcome, report.causes = lifecycle.response.outcome, list(lifecycle.response.causes)
+            report.intent, report.permit = lifecycle.response.intent, lifecycle.response.permit
             for output in outputs:
                 entry = report.outputs[output.name]
                 try:
                     if output.name in permitted:
-                        output.commit_or_discard(course, entry)
+                        output.commit_or_discard(lifecycle, entry)
                     else:
                         output.save_ungoverned(entry)
                 except FileError as exc:
                     # The other outputs are still settled and reported.
                     entry.causes.append(_to_cause(exc))
         if codes := [cause.code for entry in report.outputs.values() for cause in entry.causes]:
-            course.report_failure(codes)
+            lifecycle.report_failure(codes)
 
-    def _build_initial_report(self, answer: StepResponse) -> ProcessReport:
+    def _build_initial_report(self, response: StepResponse) -> ProcessReport:
         """The report before the command is started."""
         plan = self.plan
         return ProcessReport(
-            outcome=answer.outcome,
-            intent=answer.intent,
+            outcome=response.outcome,
+            intent=response.intent,
             run=plan.run,
-            permit=answer.permit,
-            way=answer.way,
-            causes=list(answer.causes),
-            needs=list(answer.needs),
-            votes=dict(answer.votes),
+            permit=response.permit,
+            way=response.way,
+            causes=list(response.causes),
+            needs=list(response.needs),
+            votes=dict(response.votes),
             outputs={
                 name: OutputReport(
-                    output.asset, str(plan.create_store(output).get_file_for_mode(get_output_folder(answer)))
+                    output.asset,
+                    str(plan.create_store(output).get_file_for_mode(get_output_folder(response))),
                 )
                 for name, output in plan.outputs.items()
             },
         )
 
-    def _build_step_request(self, measured: ProcessMeasurement) -> StepRequest:
+    def _build_step_request(self, measurement: ProcessMeasurement) -> StepRequest:
         plan = self.plan
         credential, ticket = select_credential_or_ticket(
             detect_preview(os.environ) or plan.credential, plan.ticket
@@ -320,7 +339,7 @@ class _ProcessRunner:
             run=plan.run,
             step=plan.step,
             job=plan.job,
-            code=measured.digest,
+            code=measurement.digest,
             outputs=[
                 OutputSpec(
                     output.asset,
@@ -340,24 +359,24 @@ class _ProcessRunner:
             purpose=plan.purpose,
             credential=credential,
             ticket=ticket,
-            context=measured.context,
+            context=measurement.context,
             wait_s=min(plan.wait_s, WAIT_SLICE_S) or 5.0,
             together=True,
         )
 
-    def _notify_waiting(self, answer: StepResponse, needs: str, _left_s: float) -> None:
-        needs = needs if answer.outcome == "defer" else "a quorum of members to become reachable"
-        self.say(f"intent {answer.intent[:16]} is waiting for {needs}")
+    def _notify_waiting(self, response: StepResponse, needs: str, _left_s: float) -> None:
+        needs = needs if response.outcome == "defer" else "a quorum of members to become reachable"
+        self.notify(f"intent {response.intent[:16]} is waiting for {needs}")
 
-    def _get_permitted_outputs(self, course: StepLifecycle) -> dict[str, PermittedOutput]:
+    def _get_permitted_outputs(self, lifecycle: StepLifecycle) -> dict[str, PermittedOutput]:
         """Each output's permitted part, by its name in the plan. Raises if any is excluded or unenforceable."""
-        permitted = dict(zip(self.plan.outputs, course.require_all_outputs_permitted(), strict=False))
+        permitted = dict(zip(self.plan.outputs, lifecycle.require_all_outputs_permitted(), strict=False))
         for name, output in permitted.items():
             if self.plan.outputs[name].format == "file" and output.has_allowlist:
-                course.exports.mark_export_uninspected(
-                    output, course.answer, "its file is neither CSV nor Parquet"
+                lifecycle.exports.mark_export_uninspected(
+                    output, lifecycle.response, "its file is neither CSV nor Parquet"
                 )
-                permitted[name] = course.exports.apply_local_settings(output)
+                permitted[name] = lifecycle.exports.apply_local_settings(output)
             elif self.plan.outputs[name].format == "file":
                 require_unrestricted_permit(output)
             elif not self.plan.outputs[name].should_restrict:
@@ -365,30 +384,32 @@ class _ProcessRunner:
         return permitted
 
     def _copy_inputs(
-        self, folder: Callable[[bool], Path], course: StepLifecycle, report: ProcessReport
+        self, get_work_folder: Callable[[bool], Path], lifecycle: StepLifecycle, report: ProcessReport
     ) -> dict[str, str]:
         """Verify the inputs, and copy each into `folder(is_sealed)`. Returns the variables with their paths."""
         variables: dict[str, str] = {}
         for name, planned in self.plan.inputs.items():
             store = self.plan.create_store(planned)
-            if planned.is_from_partner or course.should_verify_input(planned.asset):
+            if planned.is_from_partner or lifecycle.should_verify_input(planned.asset):
                 asset = store.get_input_asset(
                     planned.asset, (planned.asset,), partners=planned.is_from_partner
                 )
-                version = course.read_input(asset, planned.partition)
+                version = lifecycle.read_input(asset, planned.partition)
                 report.inputs[name], file = version.actuation, version.content
             elif (plain := read_version_into_memory(store.file)) is not None:
                 file = FormattedFile(plain, store.file_format)
             else:
                 raise FileMissingError(f"The input file {store.file} does not exist.")
-            path = prepare_file(folder(file.opened is not None), "inputs", name, store.file, file.plaintext)
-            if course.has_permit and course.get_copy_detector().has_classified_inputs:
-                course.track_loaded_input(planned.asset, _read_input_table(path), name)
+            path = prepare_file(
+                get_work_folder(file.decrypted is not None), "inputs", name, store.file, file.plaintext
+            )
+            if lifecycle.has_permit and lifecycle.get_copy_detector().has_classified_inputs:
+                lifecycle.track_loaded_input(planned.asset, _read_input_table(path), name)
             variables[f"COMITY_INPUT_{name.upper()}"] = str(path)
         return variables
 
     def _build_permit_variables(
-        self, answer: StepResponse, permitted: Mapping[str, PermittedOutput]
+        self, response: StepResponse, permitted: Mapping[str, PermittedOutput]
     ) -> dict[str, str]:
         """The environment variables that describe the permit."""
         allowed = {
@@ -396,15 +417,17 @@ class _ProcessRunner:
                 "mode": output.mode,
                 "columns": output.columns,
                 "all_columns": output.all_columns,
-                "obligations": [{"code": term.code, **term.parameters} for term in output.obligations],
+                "obligations": [
+                    {"code": obligation.code, **obligation.parameters} for obligation in output.obligations
+                ],
             }
             for name, output in permitted.items()
         }
         return {
-            "COMITY_INTENT": answer.intent,
-            "COMITY_PERMIT": answer.permit,
+            "COMITY_INTENT": response.intent,
+            "COMITY_PERMIT": response.permit,
             "COMITY_RUN": self.plan.run,
-            "COMITY_WAY": answer.way,
+            "COMITY_WAY": response.way,
             "COMITY_PERMITTED": json.dumps(allowed, separators=(",", ":")),
         }
 
@@ -416,42 +439,42 @@ class _CommandOutput:
     name: str
     planned: PlannedOutput
     store: NamedFileStore
-    place: Path
-    left: bool
+    work_path: Path
+    has_leftovers: bool
 
-    def check_for_copied_columns(self, course: StepLifecycle) -> None:
-        """Look at the values of a table. Raises as `Course.compare`."""
-        if self.left or self.planned.format == "file":
+    def check_for_copied_columns(self, lifecycle: StepLifecycle) -> None:
+        """Look at the values of a table. Raises as `StepLifecycle.check_column_copies`."""
+        if self.has_leftovers or self.planned.format == "file":
             return
-        written = self.planned.to_written_file(self.place)
-        if course.answer.in_audit_mode:
+        written = self.planned.to_written_file(self.work_path)
+        if lifecycle.response.in_audit_mode:
             report_audit_mode_output(
-                course.client,
-                course.form,
-                course.answer,
+                lifecycle.client,
+                lifecycle.request,
+                lifecycle.response,
                 self.planned.asset,
                 lambda: self.store.resolve_written_tables(written),
             )
-        course.check_column_copies(self.planned.asset, written, self.store.resolve_written_tables)
+        lifecycle.check_column_copies(self.planned.asset, written, self.store.resolve_written_tables)
 
     def save_ungoverned(self, report: OutputReport) -> None:
         """Put an ungoverned output in place, without a record. Raises `FileError`, also if it may be unfinished."""
         self._require_finished()
-        file = read_file(self.place)
+        file = read_file(self.work_path)
         if file is None:
             report.causes.append(self._build_missing_output_cause(self.planned.asset))
             return
         AssetFolder(self.store.file.parent, shared=False).write(self.store.file, file.data)
         report.became = "ungoverned"
 
-    def commit_or_discard(self, course: StepLifecycle, report: OutputReport) -> None:
+    def commit_or_discard(self, lifecycle: StepLifecycle, report: OutputReport) -> None:
         """Check, record and promote an output. `report` says what became of it, also after a `FileError`."""
-        permitted = course.require_permitted_output(self.planned.asset, self.planned.partition)
-        if not (self.left or os.path.lexists(self.place)):
+        permitted = lifecycle.require_permitted_output(self.planned.asset, self.planned.partition)
+        if not (self.has_leftovers or os.path.lexists(self.work_path)):
             report.causes.append(self._build_missing_output_cause(permitted.asset))
             return
-        output = _WrittenOutput(course, self)
-        course.compared_ahead.add(self.planned.asset)
+        output = _WrittenOutput(lifecycle, self)
+        lifecycle.precompared_outputs.add(self.planned.asset)
         try:
             self._require_finished()
             output.prepare_result()
@@ -461,11 +484,11 @@ class _CommandOutput:
         except FileError as exc:
             # A folder, a link, a pipe, or a file that may still grow: it is not copied, and the record names no bytes.
             report.became, report.causes = "discarded", [_to_cause(exc)]
-            nothing = MeasuredVersion(
+            empty_version = MeasuredVersion(
                 hashlib.sha256().hexdigest(), 0, self.planned.declared_media_type, 0, ()
             )
             with contextlib.suppress(NodeError):
-                course.get_started_output(permitted).record_discard(nothing, report.causes[0])
+                lifecycle.get_started_output(permitted).record_discard(empty_version, report.causes[0])
             return
         (version,) = output.versions
         try:
@@ -476,14 +499,14 @@ class _CommandOutput:
             report.causes += [version.problem.cause] if version.problem and exc.node_error else []
             report.causes += exc.causes[:1]
         finally:
-            report.became, report.actuation = version.became, version.actuation
-            if version.actuation and (kept := version.restricted) is not None:
-                report.columns_withheld = list(kept.columns_withheld)
-                report.rows_withheld = kept.rows_withheld
-                report.changes = _describe_changes(kept, permitted, self.planned)
+            report.became, report.actuation = version.state, version.actuation
+            if version.actuation and (restricted := version.restricted) is not None:
+                report.columns_withheld = list(restricted.columns_withheld)
+                report.rows_withheld = restricted.rows_withheld
+                report.changes = _describe_changes(restricted, permitted, self.planned)
 
     def _require_finished(self) -> None:
-        if self.left:
+        if self.has_leftovers:
             raise FileError(
                 f"{self.planned.asset} may be incomplete, because processes started by the command are still"
                 " running. Make the command wait for them before it exits."
@@ -501,19 +524,19 @@ class _CommandOutput:
 class _WrittenOutput(StagedOutput):
     """The file that a command has written."""
 
-    must_fit = True
+    checks_whole_table = True
 
     def __init__(self, course: StepLifecycle, output: _CommandOutput) -> None:
         planned, self._output = output.planned, output
         slot = AssetPartition.from_name(planned.asset, planned.partition)
-        super().__init__(course, output.store, {slot: planned.to_written_file(output.place)})
+        super().__init__(course, output.store, {slot: planned.to_written_file(output.work_path)})
 
     def prepare(self, version: NewVersion, table: object) -> NewVersion:
-        problem = super().prepare(version, table).prepared.beyond
+        problem = super().prepare(version, table).prepared.permit_violation
         if isinstance(problem, FileFormatError) and problem.setting and self._output.planned.format == "csv":
-            where = f"Specify these settings under [outputs.{self._output.name}] in the intent file."
-            cause = replace(problem.cause, message=f"{problem} {where}")
-            version.prepared = replace(version.prepared, beyond=UnwritableError(cause))
+            hint = f"Specify these settings under [outputs.{self._output.name}] in the intent file."
+            cause = replace(problem.cause, message=f"{problem} {hint}")
+            version.prepared = replace(version.prepared, permit_violation=UnwritableError(cause))
         return version
 
 
@@ -532,46 +555,48 @@ def _read_input_table(path: Path) -> object:
     return None
 
 
-def _describe_changes(kept: RestrictedTable, permitted: PermittedOutput, planned: PlannedOutput) -> list[str]:
+def _describe_changes(
+    restricted: RestrictedTable, permitted: PermittedOutput, planned: PlannedOutput
+) -> list[str]:
     """A sentence for each change that Comity has made to a table, with its reason. No sentence shows a value."""
-    asset, unlisted = planned.asset, find_undecided_columns(kept.columns_withheld, permitted)
-    gone = [name for name in kept.columns_withheld if name not in unlisted]
-    undeclared = [name for name in gone if planned.columns is not None and name not in planned.columns]
-    others = [name for name in gone if name not in undeclared]
-    sentences: list[str] = []
+    asset, unlisted = planned.asset, find_undecided_columns(restricted.columns_withheld, permitted)
+    dropped = [name for name in restricted.columns_withheld if name not in unlisted]
+    undeclared = [name for name in dropped if planned.columns is not None and name not in planned.columns]
+    disallowed = [name for name in dropped if name not in undeclared]
+    messages: list[str] = []
     if unlisted and permitted.export is not None:
-        sentences.append(
+        messages.append(
             f"{_format_dropped_columns(unlisted)} (not in the `keep` allowlist). To review, run"
             f" {permitted.export.format_review_commands(unlisted)}"
         )
     if undeclared:
-        sentences.append(
+        messages.append(
             f"{_format_dropped_columns(undeclared)} (not listed in the output's `columns` in the intent file)"
         )
-    if others and permitted.all_columns:
-        sentences.append(
-            f"{_format_dropped_columns(others)} (not listed in `columns` in the policy entry for {asset})"
+    if disallowed and permitted.all_columns:
+        messages.append(
+            f"{_format_dropped_columns(disallowed)} (not listed in `columns` in the policy entry for {asset})"
         )
-    elif others:
-        sentences.append(
-            f"{_format_dropped_columns(others)} (not allowed by the permit). To see the rule, run `comity why"
+    elif disallowed:
+        messages.append(
+            f"{_format_dropped_columns(disallowed)} (not allowed by the permit). To see the rule, run `comity why"
             f" {quote_asset_for_shell(asset)}`"
         )
-    sentences += [
+    messages += [
         f"filtered out {'1 row' if part.rows == 1 else f'{part.rows} rows'}, because the permit requires"
         f" {part.obligation} on {part.column!r}"
-        for part in kept.withheld
+        for part in restricted.withheld
     ]
-    return sentences + [
+    return messages + [
         f"replaced the values in {change.column!r}, because the permit requires {change.code}"
-        for change in resolve_column_obligations(kept.table.schema.names, permitted)
-        if change.code not in CONDITIONS
+        for change in resolve_column_obligations(restricted.table.schema.names, permitted)
+        if change.code not in ROW_FILTERS
     ]
 
 
 def _format_dropped_columns(names: list[str]) -> str:
-    listed = ", ".join(map(repr, names))
-    return f"dropped column {listed}" if len(names) == 1 else f"dropped columns {listed}"
+    quoted_names = ", ".join(map(repr, names))
+    return f"dropped column {quoted_names}" if len(names) == 1 else f"dropped columns {quoted_names}"
 
 
 def _get_output_variable_name(name: str) -> str:

@@ -13,11 +13,11 @@ import msgspec
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import has_member_prefix
 from comity.protocol.serialization.toml_document import TomlDocument
-from comity.steps.storage.disk.asset_folder import NAME_BYTES_MAX, SIDECAR_ENDING, get_sidecar_path
+from comity.steps.storage.disk.asset_folder import NAME_BYTES_MAX, SIDECAR_SUFFIX, get_sidecar_path
 from comity.steps.storage.disk.local_paths import parse_local_path, require_writable_path
 from comity.steps.storage.files.named_file import NamedFileStore
 from comity.steps.storage.interfaces import WrittenFile
-from comity.steps.storage.store import VERSIONS_KEPT, VERSIONS_MAX
+from comity.steps.storage.store import DEFAULT_RETAINED_VERSIONS, VERSIONS_MAX
 from comity.steps.tables.formats import FORMATS, MEDIA_TYPES
 
 FILES_MAX: Final = 64
@@ -28,13 +28,13 @@ PATH_MAX: Final = 4_096
 COLUMNS_MAX: Final = 2_000
 WAIT_S_MAX: Final = 7 * 24 * 3_600
 """An intent stays open for this time."""
-NAME_IN_DIRECTORY_MAX: Final = NAME_BYTES_MAX - 64
+FILE_NAME_BYTES_MAX: Final = NAME_BYTES_MAX - 64
 """Bytes of a file's name. Files that are written beside it have longer names."""
 COMMAND_LINE: Final = frozenset({"home", "folder", "run", "command", "ticket", "wait_s", "quiet_output"})
 """The fields of a plan that are not keys of an intent file."""
 
 _NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,40}")
-_WANTED: Final = {
+_EXPECTED_VALUES: Final = {
     "asset": "an asset name, such as released or clinic-north.example/released",
     "code": f"a list of at most {FILES_MAX} file paths",
     "columns": f"a list of at most {COLUMNS_MAX} column names",
@@ -109,7 +109,7 @@ class PlannedOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     format: FileFormat = "parquet"
     media_type: ShortText = ""
     columns: Annotated[tuple[NonEmptyText, ...], msgspec.Meta(max_length=COLUMNS_MAX)] | None = None
-    versions: Annotated[int, msgspec.Meta(ge=0, le=VERSIONS_MAX)] = VERSIONS_KEPT
+    versions: Annotated[int, msgspec.Meta(ge=0, le=VERSIONS_MAX)] = DEFAULT_RETAINED_VERSIONS
     external_effect: bool = False
     beyond_permit: Literal["restrict", "discard"] = "restrict"
     separator: ShortText = ""
@@ -126,8 +126,8 @@ class PlannedOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def declared_media_type(self) -> str:
         """The media type in the intent."""
-        form = FORMATS.get(self.format)
-        return self.media_type or (MEDIA_TYPES[form] if form is not None else "")
+        table_format = FORMATS.get(self.format)
+        return self.media_type or (MEDIA_TYPES[table_format] if table_format is not None else "")
 
     def to_written_file(self, path: Path) -> WrittenFile:
         """The file that the command has written, with its CSV settings. An invalid setting raises `ConfigError`."""
@@ -189,15 +189,15 @@ class ProcessPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         store = NamedFileStore(file.parent, name=file.name)
         if isinstance(planned, PlannedInput):
             return store
-        store = replace(store, versions=planned.versions, narrows=planned.should_restrict)
+        store = replace(store, versions=planned.versions, restricts_written=planned.should_restrict)
         if planned.format == "file":
-            return replace(store, bytes_of=planned.media_type)
+            return replace(store, raw_media_type=planned.media_type)
         return replace(store, format=planned.format)
 
 
 def read_plan(document: TomlDocument) -> ProcessPlan:
     """Read an intent file that includes the command line's values. A `ConfigError` names file, line and key."""
-    plan = document.convert(ProcessPlan, _WANTED)
+    plan = document.convert(ProcessPlan, _EXPECTED_VALUES)
     for kind, files in (("outputs", plan.outputs), ("inputs", plan.inputs)):
         for name, entry in files.items():
             if not _NAME.fullmatch(name):
@@ -218,15 +218,17 @@ def read_plan(document: TomlDocument) -> ProcessPlan:
                 'an output with `format = "file"` requires `media_type` and cannot specify `columns`',
             )
         _validate_csv_settings(output, document, name)
-    for name, read in plan.inputs.items():
-        _validate_file_name(plan.resolve_path(read.file), document.format_location(("inputs", name, "file")))
+    for name, planned_input in plan.inputs.items():
+        _validate_file_name(
+            plan.resolve_path(planned_input.file), document.format_location(("inputs", name, "file"))
+        )
     for text in plan.code:
         _validate_file_name(plan.resolve_path(text), document.format_location(("code",)))
     _require_distinct_output_paths(plan, document)
-    slots = {(output.asset, output.partition) for output in plan.outputs.values()}
-    if len(slots) != len(plan.outputs):
+    asset_partitions = {(output.asset, output.partition) for output in plan.outputs.values()}
+    if len(asset_partitions) != len(plan.outputs):
         raise document.build_error(("outputs",), "two outputs refer to the same partition of the same asset")
-    if any("\0" in word for word in plan.command):
+    if any("\0" in arg for arg in plan.command):
         raise ConfigError("The command contains a null byte.")
     return plan
 
@@ -245,30 +247,30 @@ def _validate_csv_settings(output: PlannedOutput, document: TomlDocument, name: 
 
 def _require_distinct_output_paths(plan: ProcessPlan, document: TomlDocument) -> None:
     """Check that no output replaces another output, or an input that is another asset."""
-    read: dict[Path, set[tuple[str, str]]] = {}
+    inputs_by_path: dict[Path, set[tuple[str, str]]] = {}
     for entry in plan.inputs.values():
-        for place in _resolve_file_and_sidecar(plan.resolve_path(entry.file)):
-            read.setdefault(place, set()).add((entry.asset, entry.partition))
-    taken: set[Path] = set()
+        for path in _resolve_file_and_sidecar(plan.resolve_path(entry.file)):
+            inputs_by_path.setdefault(path, set()).add((entry.asset, entry.partition))
+    output_paths: set[Path] = set()
     for name, output in plan.outputs.items():
-        places, slot = (
+        paths, asset_partition = (
             _resolve_file_and_sidecar(plan.resolve_path(output.file)),
             (output.asset, output.partition),
         )
-        if not places.isdisjoint(taken):
+        if not paths.isdisjoint(output_paths):
             raise document.build_error(
                 ("outputs", name, "file"), "another output already writes to this file"
             )
-        if any(read.get(place, {slot}) != {slot} for place in places):
+        if any(inputs_by_path.get(path, {asset_partition}) != {asset_partition} for path in paths):
             raise document.build_error(
                 ("outputs", name, "file"), "this file is also used as the input for a different asset"
             )
-        if output.file.endswith(SIDECAR_ENDING):
+        if output.file.endswith(SIDECAR_SUFFIX):
             raise document.build_error(
                 ("outputs", name, "file"),
-                f"the {SIDECAR_ENDING} extension is reserved for Comity's sidecar files",
+                f"the {SIDECAR_SUFFIX} extension is reserved for Comity's sidecar files",
             )
-        taken |= places
+        output_paths |= paths
 
 
 def _resolve_file_and_sidecar(path: Path) -> set[Path]:
@@ -277,8 +279,8 @@ def _resolve_file_and_sidecar(path: Path) -> set[Path]:
     return {real, get_sidecar_path(real)}
 
 
-def _validate_file_name(path: Path, where: str) -> None:
+def _validate_file_name(path: Path, location: str) -> None:
     if not str(path).isprintable() or path.name in ("", ".", ".."):
-        raise ConfigError(f"{where}: invalid file name")
-    if len(path.name.encode()) > NAME_IN_DIRECTORY_MAX:
-        raise ConfigError(f"{where}: the file name exceeds {NAME_IN_DIRECTORY_MAX} bytes")
+        raise ConfigError(f"{location}: invalid file name")
+    if len(path.name.encode()) > FILE_NAME_BYTES_MAX:
+        raise ConfigError(f"{location}: the file name exceeds {FILE_NAME_BYTES_MAX} bytes")

@@ -20,26 +20,26 @@ from pathlib import Path
 from typing import Final
 
 from comity.node.os_utils.memory_folder import prepare_memory_folder
-from comity.steps.storage.disk.asset_folder import NEXT_FOLDER
-from comity.steps.storage.disk.file_system import PRIVATE
+from comity.steps.storage.disk.asset_folder import STAGING_FOLDER
+from comity.steps.storage.disk.file_system import PRIVATE_MODES
 from comity.steps.storage.disk.large_files import InMemoryFile, LargeFile
 from comity.steps.storage.disk.locks import WriterLock, is_lock_abandoned
 from comity.steps.storage.interfaces import FileError
 
-_WORK: Final = "work-"
-_LOCK: Final = "lock"
+_WORK_PREFIX: Final = "work-"
+_LOCK_FILE: Final = "lock"
 _READ_ONLY: Final = 0o400
 
 
 def prepare_file(
-    folder: Path, kind: str, name: str, file: Path, read: InMemoryFile | LargeFile | None = None
+    folder: Path, kind: str, name: str, file: Path, content: InMemoryFile | LargeFile | None = None
 ) -> Path:
     """Make the folder of an input or output, copy an input there, and return the file's path. Raises `FileError`."""
     path = folder / kind / name / file.name
     try:
-        path.parent.mkdir(PRIVATE.folder, parents=True)
-        if read is not None:
-            path.write_bytes(read.data)
+        path.parent.mkdir(PRIVATE_MODES.folder, parents=True)
+        if content is not None:
+            path.write_bytes(content.data)
             path.chmod(_READ_ONLY)
     except OSError as exc:
         raise FileError(f"Cannot write {path}: {exc.strerror or exc}") from exc
@@ -47,23 +47,23 @@ def prepare_file(
 
 
 @contextlib.contextmanager
-def open_work_folder(near: Path | None) -> Generator[Path]:
+def open_work_folder(output_file: Path | None) -> Generator[Path]:
     """A work folder on the disk of a file, or else in memory, for as long as the context lasts.
 
     Raises:
         FileError: the disk refuses.
         ConfigError: there is no folder in memory.
     """
-    root = near.parent / NEXT_FOLDER if near is not None else prepare_memory_folder()
-    path = root / f"{_WORK}{secrets.token_hex(16)}"
+    root = output_file.parent / STAGING_FOLDER if output_file is not None else prepare_memory_folder()
+    path = root / f"{_WORK_PREFIX}{secrets.token_hex(16)}"
     try:
-        root.mkdir(PRIVATE.folder, parents=True, exist_ok=True)
-        for old in root.glob(f"{_WORK}*"):
+        root.mkdir(PRIVATE_MODES.folder, parents=True, exist_ok=True)
+        for old_folder in root.glob(f"{_WORK_PREFIX}*"):
             # The process that made the folder holds this lock until it ends.
-            if is_lock_abandoned(old / _LOCK):
-                shutil.rmtree(old, ignore_errors=True)
-        path.mkdir(PRIVATE.folder)
-        lock = WriterLock(path / _LOCK)
+            if is_lock_abandoned(old_folder / _LOCK_FILE):
+                shutil.rmtree(old_folder, ignore_errors=True)
+        path.mkdir(PRIVATE_MODES.folder)
+        lock = WriterLock(path / _LOCK_FILE)
     except OSError as exc:
         raise FileError(f"Cannot create {path}: {exc.strerror}") from exc
     try:

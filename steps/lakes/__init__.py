@@ -30,19 +30,19 @@ def can_import_lake_library() -> bool:
 
 
 def load_lake_snapshot(
-    value: Any, where: PartitionSelector, *, as_loaded: bool = False
+    value: Any, where: PartitionSelector, *, use_loaded_version: bool = False
 ) -> LakeSnapshot | None:
     """The newest snapshot of a `DeltaTable` or of a table of pyiceberg, or its own; None for any other value."""
     libraries = {base.__module__.partition(".")[0] for base in value.__class__.__mro__}
     if "deltalake" in libraries and hasattr(value, "table_uri"):
         from comity.steps.lakes.delta import load_delta_snapshot
 
-        version = value.version() if as_loaded else None
+        version = value.version() if use_loaded_version else None
         return load_delta_snapshot(value.table_uri, value._storage_options, where, version)  # noqa: SLF001  # it has no public name
     if "pyiceberg" in libraries and hasattr(value, "metadata_location"):
         from comity.steps.lakes.iceberg import IcebergSnapshot, load_iceberg_snapshot
 
-        if as_loaded:
+        if use_loaded_version:
             return IcebergSnapshot(copy.copy(value), where)
         return load_iceberg_snapshot(value.catalog, value.name(), where)
     return None

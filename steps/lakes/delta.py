@@ -19,11 +19,11 @@ from comity.steps.tables.arrow import Table, pa, pc
 from comity.steps.tables.formats import build_unwritable_error
 from comity.steps.tables.parquet_reader import ParquetReader, build_microsecond_read_options
 
-LOG: Final = "_delta_log"
+DELTA_LOG_DIR: Final = "_delta_log"
 VERSION_MIN: Final = (1, 7)
 """Earlier releases of `deltalake` read mapped columns as empty. Those before 1.2 misname the files of partitions."""
-_ACTIONS: Final = re.compile(rf"{LOG}/(\d{{20}}|_sidecars/).*\.(json|parquet)")
-_FIRST_NAMES: Final = "_comity/first_names.json"
+_LOG_FILE: Final = re.compile(rf"{DELTA_LOG_DIR}/(\d{{20}}|_sidecars/).*\.(json|parquet)")
+_ORIGINAL_NAMES_FILE: Final = "_comity/first_names.json"
 _RANDOM_NAME: Final = re.compile(r"col-[0-9a-f-]{36}")
 
 
@@ -31,10 +31,10 @@ def import_deltalake() -> Any:
     """The module `deltalake`. Raises: UnwritableError: it is too old."""
     library: Any = import_module("deltalake")
     if tuple(map(int, re.findall(r"\d+", library.__version__)[:3])) < VERSION_MIN:
-        least = ".".join(map(str, VERSION_MIN))
-        problem = f"Comity requires deltalake {least} or later, but {library.__version__} is installed."
+        min_version = ".".join(map(str, VERSION_MIN))
+        problem = f"Comity requires deltalake {min_version} or later, but {library.__version__} is installed."
         raise build_unwritable_error(
-            "config_wrong", f"{problem} Upgrade it with `pip install 'deltalake>={least}'`."
+            "config_wrong", f"{problem} Upgrade it with `pip install 'deltalake>={min_version}'`."
         )
     return library
 
@@ -62,14 +62,14 @@ class DeltaSnapshot(LakeSnapshot):
             json.dumps([field["name"], field["type"], _get_column_mapping(field["metadata"])], sort_keys=True)
             for field in json.loads(table.schema().to_json())["fields"]
         ]
-        self._shown = _map_physical_to_logical_names(table.schema().to_json())
+        self._logical_names = _map_physical_to_logical_names(table.schema().to_json())
         self._partitions: dict[str, dict[str, Any]] = {}
         # A partition can only be told apart if the table keeps it in files of its own.
-        columns, self._test = table.metadata().partition_columns, pc.scalar(True)
-        self.selected = {name: key for name, key in where.items() if name in columns}
-        for name, key in self.selected.items():
+        columns, self._partition_filter = table.metadata().partition_columns, pc.scalar(True)
+        self.file_selector = {name: key for name, key in where.items() if name in columns}
+        for name, key in self.file_selector.items():
             with guard_key_conversion(key, name, self.schema) as kind:
-                self._test &= build_partition_filter(name, kind, key)
+                self._partition_filter &= build_partition_filter(name, kind, key)
         self.files = frozenset(self._iter_data_files(columns))
 
     def _iter_data_files(self, columns: Sequence[str]) -> Iterator[DataFile]:
@@ -81,15 +81,21 @@ class DeltaSnapshot(LakeSnapshot):
         if not added.num_rows:
             return
         values = pa.table({name: added[f"partition.{name}"] for name in columns} | {"": range(len(added))})
-        values, vectors = values.filter(self._test), self._hash_deletion_vectors()
+        values, vectors = values.filter(self._partition_filter), self._hash_deletion_vectors()
         added = added.select(["path", "size_bytes", "num_records"]).take(values[""])
         for action, keys in zip(added.to_pylist(), values.to_pylist(), strict=True):
             name = unquote(action["path"])
             deleted = sorted(vectors.get(name.rpartition("/")[2], ()))
-            facts = (*(json.dumps([column, keys[column]], default=str) for column in columns), *deleted)
+            log_metadata = (
+                *(json.dumps([column, keys[column]], default=str) for column in columns),
+                *deleted,
+            )
             self._partitions[name], rows = keys, 0 if deleted else action["num_records"] or 0
             yield DataFile(
-                self._build_table_file(name, action["size_bytes"]), rows, facts, hides_rows=bool(deleted)
+                self._build_table_file(name, action["size_bytes"]),
+                rows,
+                log_metadata,
+                has_deleted_rows=bool(deleted),
             )
 
     def _hash_deletion_vectors(self) -> dict[str, list[str]]:
@@ -97,39 +103,47 @@ class DeltaSnapshot(LakeSnapshot):
         hashes: dict[str, list[str]] = {}
         if "deletionVectors" in (self._table.protocol().reader_features or ()):
             for batch in pa.RecordBatchReader.from_stream(self._table.deletion_vectors()):
-                for path, stays in zip(batch["filepath"].to_pylist(), batch["selection_vector"], strict=True):
-                    digest = hashlib.sha256(stays.values.to_numpy(zero_copy_only=False).tobytes()).hexdigest()
+                for path, selection_vector in zip(
+                    batch["filepath"].to_pylist(), batch["selection_vector"], strict=True
+                ):
+                    digest = hashlib.sha256(
+                        selection_vector.values.to_numpy(zero_copy_only=False).tobytes()
+                    ).hexdigest()
                     hashes.setdefault(unquote(path).rpartition("/")[2], []).append(digest)
         return hashes
 
     def iter_batches(self, names: Sequence[str], files: Collection[DataFile]) -> Iterator[Table]:
-        wanted = {data.file.name for data in files}
+        file_names = {data.file.name for data in files}
         try:
             dataset = self._table.to_pyarrow_dataset(parquet_read_options=build_microsecond_read_options())
             fragments = {part.path: part for part in dataset.get_fragments()}
         except import_module("deltalake.exceptions").DeltaProtocolError:
             # Only the library's own engine knows deletion vectors and renamed columns. It reads all files.
             scan = self._table.scan(list(dict.fromkeys([*names, *self.where])))
-            if wanted:
+            if file_names:
                 for batch in pa.RecordBatchReader.from_stream(scan):
                     schema = pa.schema(map(self.schema.field, batch.schema.names))
-                    yield pa.table(batch).cast(schema).filter(self._test).select(names)
+                    yield pa.table(batch).cast(schema).filter(self._partition_filter).select(names)
             return
-        for name in sorted(wanted):
+        for name in sorted(file_names):
             yield fragments[name].to_table(schema=self.schema, columns=list(names))
 
-    def format_rewrite_statement(self, emptied: Sequence[str] = ()) -> str:
-        emptying = f"table.update({dict.fromkeys(map('`{}`'.format, emptied), 'NULL')}); " if emptied else ""
-        return f"{emptying}write_deltalake(table, pyarrow.table(table.scan()), mode='overwrite')"
+    def format_rewrite_statement(self, columns_to_clear: Sequence[str] = ()) -> str:
+        clear_statement = (
+            f"table.update({dict.fromkeys(map('`{}`'.format, columns_to_clear), 'NULL')}); "
+            if columns_to_clear
+            else ""
+        )
+        return f"{clear_statement}write_deltalake(table, pyarrow.table(table.scan()), mode='overwrite')"
 
     def resolve_column_names(self, file: str, field: Any) -> tuple[str, Collection[str]]:
-        shown_as, written = (
-            self._shown.get(field.name, ""),
+        current_name, original_name = (
+            self._logical_names.get(field.name, ""),
             self._original_column_names.get(file, {}).get(field.name),
         )
-        if written is not None:
-            return shown_as, [written]
-        return shown_as, [] if _RANDOM_NAME.fullmatch(field.name) else [field.name]
+        if original_name is not None:
+            return current_name, [original_name]
+        return current_name, [] if _RANDOM_NAME.fullmatch(field.name) else [field.name]
 
     @cached_property
     def _original_column_names(self) -> dict[str, dict[str, str]]:
@@ -137,11 +151,11 @@ class DeltaSnapshot(LakeSnapshot):
         by_file, names = dict[str, dict[str, str]](), dict[str, str]()
         if self._table.metadata().configuration.get("delta.columnMapping.mode", "none") == "none":
             return by_file
-        with suppress(FileNotFoundError), self._open_file(_FIRST_NAMES) as opened:
-            by_file.update(json.loads(opened.read()))
+        with suppress(FileNotFoundError), self._open_file(_ORIGINAL_NAMES_FILE) as stream:
+            by_file.update(json.loads(stream.read()))
         for _, actions in iter_log_actions(self._store):
-            for described in actions["metaData"]:
-                names = _map_physical_to_logical_names(described["schemaString"])
+            for metadata_action in actions["metaData"]:
+                names = _map_physical_to_logical_names(metadata_action["schemaString"])
             for added in actions["add"]:
                 by_file.setdefault(unquote(added["path"]), names)
         return by_file
@@ -152,12 +166,12 @@ class DeltaSnapshot(LakeSnapshot):
             file: names for file, names in self._original_column_names.items() if file in self._partitions
         }
         if current:
-            changed = {file: names for file, names in current.items() if names != self._shown}
-            with self._open_file(_FIRST_NAMES, to_write=True) as opened:
-                opened.write(json.dumps(changed).encode())
+            changed = {file: names for file, names in current.items() if names != self._logical_names}
+            with self._open_file(_ORIGINAL_NAMES_FILE, to_write=True) as stream:
+                stream.write(json.dumps(changed).encode())
 
     def _iter_partition_values(self, file: str) -> Iterator[tuple[Any, Any]]:
-        for physical, name in self._shown.items():
+        for physical, name in self._logical_names.items():
             if name in self._partitions.get(file, ()):
                 yield self.schema.field(name).with_name(physical), self._partitions[file][name]
 
@@ -186,13 +200,15 @@ def get_storage_handler(table: Any, options: Mapping[str, str] | None = None) ->
 
 def iter_log_actions(store: Any) -> Iterator[tuple[str, dict[str, list[Any]]]]:
     """Yield the commits and checkpoints of a table, the oldest first, with their actions on schemas and files."""
-    listed = store.get_file_info_selector(import_module("pyarrow.fs").FileSelector(LOG, recursive=True))
-    for name in sorted(filter(_ACTIONS.fullmatch, (info.path for info in listed))):
-        with store.open_input_file(name) as opened:
+    file_infos = store.get_file_info_selector(
+        import_module("pyarrow.fs").FileSelector(DELTA_LOG_DIR, recursive=True)
+    )
+    for name in sorted(filter(_LOG_FILE.fullmatch, (info.path for info in file_infos))):
+        with store.open_input_file(name) as stream:
             if name.endswith(".json"):
-                rows = [json.loads(line) for line in opened.read().splitlines() if line.strip()]
+                rows = [json.loads(line) for line in stream.read().splitlines() if line.strip()]
             else:
-                rows = ParquetReader(opened).read().to_pylist()
+                rows = ParquetReader(stream).read().to_pylist()
         kinds = ("metaData", "add", "remove", "cdc")
         yield name, {kind: [row[kind] for row in rows if row.get(kind)] for kind in kinds}
 

@@ -12,7 +12,7 @@ from urllib.parse import unquote
 
 from comity.protocol.errors import ConfigError
 from comity.steps.lakes.delta import (
-    LOG,
+    DELTA_LOG_DIR,
     DeltaSnapshot,
     get_storage_handler,
     import_deltalake,
@@ -21,8 +21,8 @@ from comity.steps.lakes.delta import (
 from comity.steps.lakes.history import TableHistory
 from comity.steps.tables.arrow import pa
 
-_RETENTION: Final = "delta.deletedFileRetentionDuration"
-_VERSIONED: Final = re.compile(rf"{LOG}/(\d{{20}})\.[^/]*")
+_RETENTION_PROPERTY: Final = "delta.deletedFileRetentionDuration"
+_VERSIONED_LOG_FILE: Final = re.compile(rf"{DELTA_LOG_DIR}/(\d{{20}})\.[^/]*")
 
 
 class DeltaHistory(TableHistory):
@@ -41,22 +41,29 @@ class DeltaHistory(TableHistory):
         )
         self._version, has_commits = self._table.version(), False
         for log, file, _ in _iter_file_actions(self._store):
-            self.named.add(self.to_relative_name(file))
+            self.referenced_files.add(self.to_relative_name(file))
             has_commits |= log.endswith(".json")
-        logs = [log for log in map(_VERSIONED.fullmatch, self.modified) if log is not None]
-        has_old_files = bool(self.named - self.find_needed_files())
+        logs = [log for log in map(_VERSIONED_LOG_FILE.fullmatch, self.modified_times) if log is not None]
+        has_old_files = bool(self.referenced_files - self.find_needed_files())
         # The two commits of the last pruning are no old snapshots.
-        self.snapshots = len({log[1] for log in logs}) - 1 if has_commits or has_old_files else 0
-        if self.snapshots or has_old_files:
-            self.named.update(log[0] for log in logs)
-            self.named.update(name for name in self.modified if name.startswith(f"{LOG}/_sidecars/"))
+        self.old_snapshot_count = len({log[1] for log in logs}) - 1 if has_commits or has_old_files else 0
+        if self.old_snapshot_count or has_old_files:
+            self.referenced_files.update(log[0] for log in logs)
+            self.referenced_files.update(
+                name for name in self.modified_times if name.startswith(f"{DELTA_LOG_DIR}/_sidecars/")
+            )
         if self._folder is not None:
             # A table does not know its shallow clones.
-            near = {*self._folder.parent.iterdir(), *(self._folder / name for name in self.apart)}
-            for other in {path.resolve() for path in near if os.access(path / LOG, os.R_OK)} - {self._folder}:
+            nearby_paths = {
+                *self._folder.parent.iterdir(),
+                *(self._folder / name for name in self.excluded_paths),
+            }
+            for other in {
+                path.resolve() for path in nearby_paths if os.access(path / DELTA_LOG_DIR, os.R_OK)
+            } - {self._folder}:
                 for _, file, _ in _iter_file_actions(handler(str(other))):
                     absolute = file if ":/" in file else str(other / file)
-                    self.shared[self.to_relative_name(absolute)] = f"the table {other}"
+                    self.shared_files[self.to_relative_name(absolute)] = f"the table {other}"
 
     def find_needed_files(self) -> set[str]:
         return {
@@ -70,9 +77,18 @@ class DeltaHistory(TableHistory):
             parts = filter(
                 None, (stats.get("minValues"), stats.get("maxValues"), action.get("partitionValues"))
             )
-            filled = {name for part in parts for name, value in dict(part).items() if value not in (None, "")}
-            known = (self.lake.resolve_column_names(file, pa.field(name, pa.null())) for name in filled)
-            names = {name for shown_as, former in known for name in ([shown_as] if shown_as else former)}
+            columns_with_values = {
+                name for part in parts for name, value in dict(part).items() if value not in (None, "")
+            }
+            resolved_names = (
+                self.lake.resolve_column_names(file, pa.field(name, pa.null()))
+                for name in columns_with_values
+            )
+            names = {
+                name
+                for current_name, former_names in resolved_names
+                for name in ([current_name] if current_name else former_names)
+            }
             yield log, self.to_relative_name(file), names
 
     def _create_s3_filesystem(self) -> Any:
@@ -85,13 +101,13 @@ class DeltaHistory(TableHistory):
         if self._table.version() != self._version:
             raise self._build_table_changed_error()
         DeltaSnapshot(self._table, None, {}).save_original_column_names()
-        retention = self._table.metadata().configuration.get(_RETENTION, "interval 1 week")
+        retention = self._table.metadata().configuration.get(_RETENTION_PROPERTY, "interval 1 week")
         # A checkpoint would name the removed files, with the values of their partitions.
-        self._table.alter.set_table_properties({_RETENTION: "interval 0 seconds"})
+        self._table.alter.set_table_properties({_RETENTION_PROPERTY: "interval 0 seconds"})
         try:
             self._table.create_checkpoint()
         finally:
-            self._table.alter.set_table_properties({_RETENTION: retention})
+            self._table.alter.set_table_properties({_RETENTION_PROPERTY: retention})
 
 
 def _iter_file_actions(store: Any) -> Iterator[tuple[str, str, Any]]:

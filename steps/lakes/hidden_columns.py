@@ -12,9 +12,9 @@ from comity.node.client import PermittedOutput
 from comity.protocol.decision_inputs.value_obligations import VALUE_OBLIGATIONS
 from comity.steps.enforcement.checking import TableToCheck, require_within_permit
 from comity.steps.enforcement.column_names import (
-    any_case,
     find_allowed_columns,
     find_matching_columns,
+    fold_case,
     resolve_column_obligations,
 )
 from comity.steps.enforcement.nested_fields import (
@@ -26,28 +26,32 @@ from comity.steps.enforcement.restriction import iter_nested_columns
 from comity.steps.lakes.snapshot import FileColumn
 from comity.steps.tables.arrow import pa, pc
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
-from comity.steps.tables.pandas_types import TEXTS
+from comity.steps.tables.pandas_types import STRING_TYPES
 
 
 def iter_permit_violations(
-    columns: Iterable[FileColumn], permitted: PermittedOutput, declared: Collection[str]
+    columns: Iterable[FileColumn], permitted: PermittedOutput, declared_columns: Collection[str]
 ) -> Iterator[tuple[FileColumn, UnwritableError]]:
     """Yield the columns whose values a permit does not allow, with the refusal. No groups are counted."""
-    terms = [term for term in permitted.obligations if term.code in VALUE_OBLIGATIONS]
-    permitted = replace(permitted, obligations=terms)
+    value_obligations = [
+        obligation for obligation in permitted.obligations if obligation.code in VALUE_OBLIGATIONS
+    ]
+    permitted = replace(permitted, obligations=value_obligations)
     for column in columns:
         try:
-            if _is_column_restricted(column, permitted, declared):
+            if _is_column_restricted(column, permitted, declared_columns):
                 _require_column_permitted(column, permitted)
         except UnwritableError as exc:
             yield column, exc
 
 
-def _is_column_restricted(column: FileColumn, permitted: PermittedOutput, declared: Collection[str]) -> bool:
+def _is_column_restricted(
+    column: FileColumn, permitted: PermittedOutput, declared_columns: Collection[str]
+) -> bool:
     """Whether a permit says anything about a column. Other columns are not read."""
     if column.origin == "unnamed":
         return bool(permitted.obligations) or not permitted.all_columns
-    if find_allowed_columns([column.name], permitted, any_case):
+    if find_allowed_columns([column.name], permitted, fold_case):
         if find_unrestrictable_columns(
             iter_nested_columns(pa.schema([(column.name, column.type)])), permitted
         ):
@@ -58,17 +62,17 @@ def _is_column_restricted(column: FileColumn, permitted: PermittedOutput, declar
     if not permitted.columns:
         return True
     # A list of columns has no former names. Only those count that a policy or the definition knows.
-    if find_matching_columns([*permitted.ended, *declared], column.name):
+    if find_matching_columns([*permitted.ended, *declared_columns], column.name):
         return True
-    classed = "".join(keys.read + keys.made for keys in permitted.classed)
-    return not replace(permitted, columns=[], all_columns=True, withheld_keys=classed).filter_allowed_columns(
-        [column.name]
-    )
+    classified_keys = "".join(keys.read + keys.made for keys in permitted.classed)
+    return not replace(
+        permitted, columns=[], all_columns=True, withheld_keys=classified_keys
+    ).filter_allowed_columns([column.name])
 
 
 def _require_column_permitted(column: FileColumn, permitted: PermittedOutput) -> None:
     values = column.read().drop_null()
-    if values.type in TEXTS:
+    if values.type in STRING_TYPES:
         values = values.filter(pc.not_equal(values, ""))
     if not len(values):
         return
@@ -80,6 +84,6 @@ def _require_column_permitted(column: FileColumn, permitted: PermittedOutput) ->
         )
     table = pa.table({column.name: values})
     require_within_permit(
-        TableToCheck([column.name], lambda _: [table], "added_to", any_case, what="A data file"), permitted
+        TableToCheck([column.name], lambda _: [table], "added_to", fold_case, what="A data file"), permitted
     )
     require_no_unrestrictable_columns(iter_nested_columns(table.schema), permitted)

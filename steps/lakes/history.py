@@ -24,16 +24,16 @@ from comity.steps.tables.formats import pluralize
 
 ProgressCallback: TypeAlias = Callable[[str, int, int], object]
 
-UNCOMMITTED_S: Final = 7 * 86_400
+UNCOMMITTED_GRACE_S: Final = 7 * 86_400
 """A younger file that no snapshot names may be a running writer's. Delta's `VACUUM` waits as long."""
 _WRITER_PATH: Final = re.compile(
     r"((data|metadata|_change_data|\w\w|[01]+|[^/]*=[^/]*)/)*[^/]+\.(parquet|avro)"
 )
 """The places in which writers put their files. Other folders are somebody's own."""
-_LOG: Final = re.compile(r"(|.*/)(_delta_log/.*|metadata/[^/]*\.metadata\.json(?:\.gz)?)")
-_POINTERS: Final = re.compile(r".*/(_comity/\w+\.json|_last_checkpoint|version-hint\.text)")
+_LOG_FILE: Final = re.compile(r"(|.*/)(_delta_log/.*|metadata/[^/]*\.metadata\.json(?:\.gz)?)")
+_POINTER_FILE: Final = re.compile(r".*/(_comity/\w+\.json|_last_checkpoint|version-hint\.text)")
 """Files that each write replaces. They hold no values."""
-_FILE_SYSTEMS: Final = ("hdfs", "viewfs")
+_UNVERSIONED_SCHEMES: Final = ("hdfs", "viewfs")
 """Remote stores without object versions."""
 
 
@@ -49,25 +49,29 @@ class TableHistory(ABC):
         further_folders: the folders in which the table's settings put new files.
     """
 
-    snapshots: int
-    shared: dict[str, str]
+    old_snapshot_count: int
+    shared_files: dict[str, str]
     tags: Sequence[str] = ()
-    further_folders: Sequence[str] = ()
+    extra_folders: Sequence[str] = ()
 
     def __init__(self, lake: LakeSnapshot, files: Any) -> None:
-        self.lake, self._files, self._folder = lake, files, _to_local_path(lake.location)
-        self.named, self.shared, self.apart = set[str](), dict[str, str](), set[str]()
-        self._abandoned_before = time.time() - UNCOMMITTED_S
-        listed = dict(self._iter_modified_times())
-        logs = [log for log in map(_LOG.fullmatch, listed) if log is not None]
+        self.lake, self._filesystem, self._folder = lake, files, _to_local_path(lake.location)
+        self.referenced_files, self.shared_files, self.excluded_paths = (
+            set[str](),
+            dict[str, str](),
+            set[str](),
+        )
+        self._abandoned_before = time.time() - UNCOMMITTED_GRACE_S
+        modified_times = dict(self._iter_modified_times())
+        logs = [log for log in map(_LOG_FILE.fullmatch, modified_times) if log is not None]
         if len({log[2].partition("/")[0] for log in logs if not log[1]}) > 1:
             raise ConfigError(
                 f"The directory of {lake.name} contains both Delta and Iceberg metadata. Prune the table"
                 " with the engine that writes it."
             )
         nested = tuple({log[1] for log in logs if log[1]})
-        self.apart.update(nested)
-        self.modified = {name: at for name, at in listed.items() if not name.startswith(nested)}
+        self.excluded_paths.update(nested)
+        self.modified_times = {name: at for name, at in modified_times.items() if not name.startswith(nested)}
 
     @abstractmethod
     def find_needed_files(self) -> set[str]:
@@ -91,10 +95,11 @@ class TableHistory(ABC):
         Raises:
             ConfigError: the listing lacks a current file, so that any listed file could be that one.
         """
-        unlisted = sorted(self.find_needed_files().difference(self.modified))
-        if lost := list(filter(self.lake.is_file_missing, unlisted)):
+        unlisted = sorted(self.find_needed_files().difference(self.modified_times))
+        if missing := list(filter(self.lake.is_file_missing, unlisted)):
             raise ConfigError(
-                f"Some current files of {self.lake.name} are missing: {_summarize_files(lost)}. Nothing was deleted or"
+                f"Some current files of {self.lake.name} are missing: {_summarize_files(missing)}."
+                " Nothing was deleted or"
                 " scanned. Restore the files, or rewrite the table."
             )
         if unlisted:
@@ -104,71 +109,79 @@ class TableHistory(ABC):
                 " scanned. Prune the table with the engine that writes it."
             )
         # Another table may spell a file differently, too.
-        users = {self._normalize_for_comparison(name): user for name, user in self.shared.items()}
-        self.shared |= {
+        users = {self._normalize_for_comparison(name): user for name, user in self.shared_files.items()}
+        self.shared_files |= {
             name: users[key]
-            for name in self.modified
+            for name in self.modified_times
             if (key := self._normalize_for_comparison(name)) in users
         }
         return self._list_unneeded_files()
 
     def _list_unneeded_files(self) -> list[str]:
-        abandoned = {name for name, at in self.modified.items() if at < self._abandoned_before}
-        own = self.named | set(filter(_WRITER_PATH.fullmatch, abandoned))
-        old = own.intersection(self.modified).difference(self.find_needed_files(), self.shared)
+        abandoned = {name for name, at in self.modified_times.items() if at < self._abandoned_before}
+        table_files = self.referenced_files | set(filter(_WRITER_PATH.fullmatch, abandoned))
+        obsolete_files = table_files.intersection(self.modified_times).difference(
+            self.find_needed_files(), self.shared_files
+        )
         return sorted(
-            old, key=lambda name: (bool(_LOG.fullmatch(name)), name.endswith(".avro"), "/snap-" in name, name)
+            obsolete_files,
+            key=lambda name: (
+                bool(_LOG_FILE.fullmatch(name)),
+                name.endswith(".avro"),
+                "/snap-" in name,
+                name,
+            ),
         )
 
     def prune_snapshots(self, progress: ProgressCallback) -> list[str]:
-        """Expire the old snapshots, and delete their files. Returns these. Raises as `old_files`."""
+        """Expire the old snapshots, and delete their files. Returns these. Raises as `find_obsolete_files`."""
         self.find_obsolete_files()
         self._expire_snapshots()
-        old = self._list_unneeded_files()
-        for done, name in enumerate(old):
-            progress("deleting files", done, len(old))
+        obsolete_files = self._list_unneeded_files()
+        for done, name in enumerate(obsolete_files):
+            progress("deleting files", done, len(obsolete_files))
             with contextlib.suppress(FileNotFoundError):
-                self._files.delete_file(name)
+                self._filesystem.delete_file(name)
             if self._folder is not None:
                 _clean_up_after_delete(self._folder, Path(name))
-        return old
+        return obsolete_files
 
     def find_old_external_files(self) -> list[str]:
         """The old files that exist outside of the folder. Only the old snapshots lead to them."""
-        listed = set(map(self._normalize_for_comparison, self.modified))
-        links = [(self._folder / name).resolve() for name in self.apart] if self._folder else []
+        listed_paths = set(map(self._normalize_for_comparison, self.modified_times))
+        links = [(self._folder / name).resolve() for name in self.excluded_paths] if self._folder else []
         names = (
             name
-            for name in self.named
-            if _is_absolute(name) and self._normalize_for_comparison(name) not in listed
+            for name in self.referenced_files
+            if _is_absolute(name) and self._normalize_for_comparison(name) not in listed_paths
         )
         unlinked = (name for name in names if not any(map(Path(name).is_relative_to, links)))
         return sorted(name for name in unlinked if not self.lake.is_file_missing(name))
 
     def describe_unsearched_locations(self) -> list[str]:
         """The further places that may keep the table's old values, in words. Comity searches none of them."""
-        folders = (self.to_relative_name(f"{folder.rstrip('/')}/_") for folder in self.further_folders)
-        places = [f"the directory {name.removesuffix('/_')}" for name in folders if _is_absolute(name)]
+        folders = (self.to_relative_name(f"{folder.rstrip('/')}/_") for folder in self.extra_folders)
+        locations = [f"the directory {name.removesuffix('/_')}" for name in folders if _is_absolute(name)]
         scheme, _, path = self.lake.location.partition("://")
-        if self._folder is not None or scheme in _FILE_SYSTEMS:
-            return places
-        cure = "Delete them with your storage provider's tools"
+        if self._folder is not None or scheme in _UNVERSIONED_SCHEMES:
+            return locations
+        remedy = "Delete them with your storage provider's tools"
         # Without s3fs, or without the right to list versions, nobody knows.
         with contextlib.suppress(Exception):
             if scheme.startswith("s3"):
-                earlier = (
+                noncurrent_versions = (
                     version
                     for version in list_object_versions(self._create_s3_filesystem(), f"{path}/")
                     if not version.is_current
                 )
-                if count := sum(not _POINTERS.fullmatch(version.path) for version in earlier):
-                    places.append(
-                        f"{pluralize(count, 'noncurrent object version')} in {self.lake.location}. {cure}"
+                if count := sum(not _POINTER_FILE.fullmatch(version.path) for version in noncurrent_versions):
+                    locations.append(
+                        f"{pluralize(count, 'noncurrent object version')} in {self.lake.location}. {remedy}"
                     )
-                return places
-        unknown = f"any noncurrent object versions and soft-deleted objects in {self.lake.location}. {cure}"
+                return locations
+        unknown = f"any noncurrent object versions and soft-deleted objects in {self.lake.location}. {remedy}"
         return [
-            *places,
+            *locations,
             (
                 f"{unknown}. Comity can count them only in S3, and only with s3fs and the"
                 " s3:ListBucketVersions permission"
@@ -192,17 +205,19 @@ class TableHistory(ABC):
 
     def _iter_modified_times(self) -> Iterator[tuple[str, float]]:
         if self._folder is None:
-            listed = self._files.get_file_info(import_module("pyarrow.fs").FileSelector("", recursive=True))
-            yield from ((info.path, info.mtime.timestamp()) for info in listed if info.is_file)
+            file_infos = self._filesystem.get_file_info(
+                import_module("pyarrow.fs").FileSelector("", recursive=True)
+            )
+            yield from ((info.path, info.mtime.timestamp()) for info in file_infos if info.is_file)
             return
         # Arrow's listing would follow links.
         for folder, folders, files in os.walk(
-            self._folder, onerror=lambda exc: self.apart.add(str(exc.filename))
+            self._folder, onerror=lambda exc: self.excluded_paths.add(str(exc.filename))
         ):
             for path in (Path(folder, name) for name in (*folders, *files)):
                 name = str(path.relative_to(self._folder))
                 if path.is_symlink():
-                    self.apart.add(name)
+                    self.excluded_paths.add(name)
                 elif path.is_file():
                     yield name, path.stat().st_mtime
 

@@ -27,13 +27,13 @@ def load_iceberg_snapshot(
         return None
 
 
-def _build_partition_filter(name: str, kind: Any, wanted: PartitionKey) -> Any:
-    terms = import_module("pyiceberg.expressions")
-    if isinstance(wanted, str):
-        return terms.EqualTo(name, wanted)
+def _build_partition_filter(name: str, kind: Any, key: PartitionKey) -> Any:
+    expressions = import_module("pyiceberg.expressions")
+    if isinstance(key, str):
+        return expressions.EqualTo(name, key)
     zone = "+00:00" if getattr(kind, "tz", None) else ""
-    start, end = ((bound.date() if pa.types.is_date(kind) else bound).isoformat() + zone for bound in wanted)
-    return terms.And(terms.GreaterThanOrEqual(name, start), terms.LessThan(name, end))
+    start, end = ((bound.date() if pa.types.is_date(kind) else bound).isoformat() + zone for bound in key)
+    return expressions.And(expressions.GreaterThanOrEqual(name, start), expressions.LessThan(name, end))
 
 
 class IcebergSnapshot(LakeSnapshot):
@@ -52,12 +52,12 @@ class IcebergSnapshot(LakeSnapshot):
         scan = table.scan(snapshot_id=snapshot)
         for name, key in where.items():
             with guard_key_conversion(key, name, self.schema) as kind:
-                test = _build_partition_filter(name, kind, interpret_partition_key(key, kind))
+                row_filter = _build_partition_filter(name, kind, interpret_partition_key(key, kind))
                 # A table without rows would not try the key.
                 import_module("pyiceberg.expressions.visitors").bind(
-                    table.schema(), test, case_sensitive=True
+                    table.schema(), row_filter, case_sensitive=True
                 )
-            scan = scan.filter(test)
+            scan = scan.filter(row_filter)
         published = (entry.snapshot_id for entry in table.history())
         self.other_snapshots = frozenset(other.snapshot_id for other in table.snapshots()).difference(
             published
@@ -67,15 +67,19 @@ class IcebergSnapshot(LakeSnapshot):
         self._entries = {data.file.name: task.file for data, task in self._tasks.items()}
 
     def _to_data_file(self, task: Any) -> DataFile:
-        def to_table_file(listed: Any) -> TableFile:
+        def to_table_file(entry: Any) -> TableFile:
             return self._build_table_file(
-                listed.file_path.removeprefix(f"{self.location}/"), listed.file_size_in_bytes
+                entry.file_path.removeprefix(f"{self.location}/"), entry.file_size_in_bytes
             )
 
         deletes, values = tuple(sorted(map(to_table_file, task.delete_files), key=str)), task.file.partition
-        facts = tuple(json.dumps(values[at], default=str) for at in range(len(values)))
+        log_metadata = tuple(json.dumps(values[at], default=str) for at in range(len(values)))
         return DataFile(
-            to_table_file(task.file), 0 if deletes else task.file.record_count, facts, deletes, bool(deletes)
+            to_table_file(task.file),
+            0 if deletes else task.file.record_count,
+            log_metadata,
+            deletes,
+            bool(deletes),
         )
 
     def iter_batches(self, names: Sequence[str], files: Collection[DataFile]) -> Iterator[Table]:
@@ -85,22 +89,22 @@ class IcebergSnapshot(LakeSnapshot):
         for data_file in sorted(files, key=lambda data_file: data_file.file.name):
             yield scan.to_table([self._tasks[data_file]]).select(names)
 
-    def format_rewrite_statement(self, emptied: Sequence[str] = ()) -> str:
-        without = f".drop_columns({list(emptied)})" if emptied else ""
-        return f"table.overwrite(table.scan().to_arrow(){without})"
+    def format_rewrite_statement(self, columns_to_clear: Sequence[str] = ()) -> str:
+        drop_call = f".drop_columns({list(columns_to_clear)})" if columns_to_clear else ""
+        return f"table.overwrite(table.scan().to_arrow(){drop_call})"
 
     def resolve_column_names(self, file: str, field: Any) -> tuple[str, Collection[str]]:
         del file
-        number = get_field_id(field)
-        if not number:
+        field_id = get_field_id(field)
+        if not field_id:
             mapping: Any = self._table.name_mapping() or ()
-            number = next((mapped.field_id for mapped in mapping if field.name in mapped.names), 0)
+            field_id = next((mapped.field_id for mapped in mapping if field.name in mapped.names), 0)
         # Files spell other characters than letters and digits as `_x2D`.
-        spelled = import_module("pyiceberg.schema").make_compatible_name
-        former = {schema.find_column_name(number) for schema in self._table.metadata.schemas} - {None}
-        written = {name for name in former if spelled(name) == field.name} or {field.name}
-        shown_as = self._table.schema().find_column_name(number)
-        return (shown_as, written) if shown_as else ("", former | written)
+        sanitize_name = import_module("pyiceberg.schema").make_compatible_name
+        former_names = {schema.find_column_name(field_id) for schema in self._table.metadata.schemas} - {None}
+        original_names = {name for name in former_names if sanitize_name(name) == field.name} or {field.name}
+        current_name = self._table.schema().find_column_name(field_id)
+        return (current_name, original_names) if current_name else ("", former_names | original_names)
 
     def _iter_partition_values(self, file: str) -> Iterator[tuple[Any, Any]]:
         if (entry := self._entries.get(file)) is None:

@@ -11,7 +11,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.lakes.history import TableHistory
 from comity.steps.lakes.iceberg import IcebergSnapshot
 
-_FOLDERS: Final = (
+_PATH_PROPERTIES: Final = (
     "write.data.path",
     "write.metadata.path",
     "write.folder-storage.path",
@@ -29,30 +29,32 @@ class IcebergHistory(TableHistory):
         scheme, host, path = io.parse_location(table.location())
         files = import_module("pyarrow.fs").SubTreeFileSystem(path, io.fs_by_scheme(scheme, host))
         super().__init__(IcebergSnapshot(table, {}), files)
-        self.further_folders = sorted(set(filter(None, map(table.properties.get, _FOLDERS))))
+        self.extra_folders = sorted(set(filter(None, map(table.properties.get, _PATH_PROPERTIES))))
         refs = table.metadata.refs
         self.tags = sorted(tag for tag, ref in refs.items() if ref.snapshot_ref_type == "tag")
         heads = {ref.snapshot_id for branch, ref in refs.items() if branch not in self.tags}
-        self._expired = {snapshot.snapshot_id for snapshot in table.snapshots()} - heads
-        self._expired -= {
+        self._expired_snapshot_ids = {snapshot.snapshot_id for snapshot in table.snapshots()} - heads
+        self._expired_snapshot_ids -= {
             snapshot.snapshot_id for snapshot in table.snapshots() if self._is_snapshot_staged(snapshot)
         }
         current = table.current_snapshot()
-        self._dead = {
+        self._dead_manifests = {
             self.to_relative_name(manifest.manifest_path)
             for manifest in (current.manifests(table.io) if current else ())
             if not (manifest.has_added_files() or manifest.has_existing_files())
         }
         """Manifests of deleted files keep their minima and maxima. The next snapshot drops them."""
-        self._superseded = (
-            {*self._dead, self.to_relative_name(current.manifest_list)} if self._dead else set[str]()
+        self._superseded_files = (
+            {*self._dead_manifests, self.to_relative_name(current.manifest_list)}
+            if self._dead_manifests
+            else set[str]()
         )
-        if self._expired or self.tags or self._dead:
-            self._superseded.add(self.to_relative_name(table.metadata_location))
-        self.snapshots = len(self._expired)
+        if self._expired_snapshot_ids or self.tags or self._dead_manifests:
+            self._superseded_files.add(self.to_relative_name(table.metadata_location))
+        self.old_snapshot_count = len(self._expired_snapshot_ids)
         for branch in refs.keys() - {"main", *self.tags}:
             needed = self._iter_snapshot_files(table, [table.snapshot_by_name(branch)])
-            self.shared.update(dict.fromkeys(needed, f"the branch {branch}"))
+            self.shared_files.update(dict.fromkeys(needed, f"the branch {branch}"))
         for other in set(_iter_catalog_tables(table.catalog, ())) - {table.name()}:
             self._mark_files_as_shared(table.catalog.load_table(other), f"the table {'.'.join(other)}")
         self._read_earlier_metadata()
@@ -72,28 +74,28 @@ class IcebergHistory(TableHistory):
         }
         versions = {
             name: static.from_metadata(f"{self.lake.location}/{name}", table.io.properties)
-            for name in self.modified
+            for name in self.modified_times
             if name.endswith(".metadata.json")
         }
         settled_before = min(self._abandoned_before, table.metadata.last_updated_ms / 1000)
         for name, version in sorted(versions.items(), key=lambda pair: -pair[1].metadata.last_updated_ms):
-            is_own = version.metadata.table_uuid == table.metadata.table_uuid
-            if is_own and self.modified[name] < settled_before:
+            is_same_table = version.metadata.table_uuid == table.metadata.table_uuid
+            if is_same_table and self.modified_times[name] < settled_before:
                 committed.add(name)
             if name in committed:
                 committed.update(
                     self.to_relative_name(entry.metadata_file) for entry in version.metadata.metadata_log
                 )
                 snapshots |= {snapshot.snapshot_id: snapshot for snapshot in version.snapshots()}
-                self.named.update(self._list_metadata_files(version))
+                self.referenced_files.update(self._list_metadata_files(version))
             else:
                 self._mark_files_as_shared(version, f"another table or writer ({name})")
-        self.named.update(committed.difference(self.modified))
-        self.named.update(self._iter_snapshot_files(table, snapshots.values(), with_deleted=True))
+        self.referenced_files.update(committed.difference(self.modified_times))
+        self.referenced_files.update(self._iter_snapshot_files(table, snapshots.values(), with_deleted=True))
 
     def _mark_files_as_shared(self, other: Any, user: str) -> None:
         for name in (*self._list_metadata_files(other), *self._iter_snapshot_files(other, other.snapshots())):
-            self.shared.setdefault(name, user)
+            self.shared_files.setdefault(name, user)
 
     def _list_metadata_files(self, table: Any) -> list[str]:
         statistics = (*table.metadata.statistics, *getattr(table.metadata, "partition_statistics", ()))
@@ -115,13 +117,15 @@ class IcebergHistory(TableHistory):
                     yield self.to_relative_name(entry.data_file.file_path)
 
     def find_needed_files(self) -> set[str]:
-        staying = (
-            snapshot for snapshot in self._table.snapshots() if snapshot.snapshot_id not in self._expired
+        retained_snapshots = (
+            snapshot
+            for snapshot in self._table.snapshots()
+            if snapshot.snapshot_id not in self._expired_snapshot_ids
         )
         return {
             *self._list_metadata_files(self._table),
-            *self._iter_snapshot_files(self._table, staying),
-        } - self._superseded
+            *self._iter_snapshot_files(self._table, retained_snapshots),
+        } - self._superseded_files
 
     def iter_file_statistics(self) -> Iterator[tuple[str, str, Collection[str]]]:
         table = self._table
@@ -137,11 +141,13 @@ class IcebergHistory(TableHistory):
             for entry in manifest.fetch_manifest_entry(table.io, discard_deleted=False):
                 file = entry.data_file
                 bounds = filter(None, (file.lower_bounds, file.upper_bounds))
-                filled = {number for bound in bounds for number, value in bound.items() if value}
-                filled.update(
+                field_ids_with_values = {
+                    field_id for bound in bounds for field_id, value in bound.items() if value
+                }
+                field_ids_with_values.update(
                     field.source_id for at, field in enumerate(partition) if file.partition[at] is not None
                 )
-                columns = {names[number] for number in filled & names.keys()}
+                columns = {names[field_id] for field_id in field_ids_with_values & names.keys()}
                 yield self.to_relative_name(path), self.to_relative_name(file.file_path), columns
 
     def _create_s3_filesystem(self) -> Any:
@@ -151,23 +157,23 @@ class IcebergHistory(TableHistory):
         table, updates = self._table, import_module("pyiceberg.table.update")
         if table.catalog.load_table(table.name()).metadata_location != table.metadata_location:
             raise self._build_table_changed_error()
-        if not self._superseded:
+        if not self._superseded_files:
             return
-        self._superseded.clear()
+        self._superseded_files.clear()
         refs, current = dict(table.metadata.refs), table.current_snapshot()
-        with table.transaction() as change:
-            if self._dead:
-                change.update_snapshot().fast_append().commit()
+        with table.transaction() as transaction:
+            if self._dead_manifests:
+                transaction.update_snapshot().fast_append().commit()
                 del refs["main"]
                 heads = {ref.snapshot_id for name, ref in refs.items() if name not in self.tags}
-                self._expired |= {current.snapshot_id} - heads
+                self._expired_snapshot_ids |= {current.snapshot_id} - heads
             removals = [updates.RemoveSnapshotRefUpdate(ref_name=tag) for tag in self.tags]
-            removals.append(updates.RemoveSnapshotsUpdate(snapshot_ids=sorted(self._expired)))
-            unmoved = (
+            removals.append(updates.RemoveSnapshotsUpdate(snapshot_ids=sorted(self._expired_snapshot_ids)))
+            ref_assertions = (
                 updates.AssertRefSnapshotId(ref=name, snapshot_id=ref.snapshot_id)
                 for name, ref in refs.items()
             )
-            change._apply(tuple(removals), tuple(unmoved))  # noqa: SLF001  # the public ways need a commit each
+            transaction._apply(tuple(removals), tuple(ref_assertions))  # noqa: SLF001  # the public ways need a commit each
 
 
 def _load_prunable_table(catalog: str, name: str) -> Any:

@@ -31,10 +31,10 @@ def interpret_partition_key(key: PartitionKey, kind: Any) -> PartitionKey:
 
 def build_partition_filter(name: str, kind: Any, key: PartitionKey) -> Any:
     """The expression of Arrow that is true for the rows of a partition."""
-    wanted = interpret_partition_key(key, kind)
-    if isinstance(wanted, str):
-        return pc.field(name) == pa.scalar(wanted).cast(kind)
-    start, end = (pa.scalar(bound).cast(kind, safe=False) for bound in wanted)
+    resolved_key = interpret_partition_key(key, kind)
+    if isinstance(resolved_key, str):
+        return pc.field(name) == pa.scalar(resolved_key).cast(kind)
+    start, end = (pa.scalar(bound).cast(kind, safe=False) for bound in resolved_key)
     return (pc.field(name) == start) | ((pc.field(name) > start) & (pc.field(name) < end))
 
 
@@ -49,8 +49,8 @@ def guard_key_conversion(key: PartitionKey, name: str, schema: Any) -> Generator
     try:
         yield kind
     except (ArithmeticError, TypeError, ValueError, NotImplementedError):
-        what = f"The partition key {key!r}" if isinstance(key, str) else "A time window partition"
-        problem = f"{what} is not compatible with column {name!r}, which has type {kind}."
+        subject = f"The partition key {key!r}" if isinstance(key, str) else "A time window partition"
+        problem = f"{subject} is not compatible with column {name!r}, which has type {kind}."
         raise build_unwritable_error(
             "partitions_not_mapped",
             f"{problem} Change the partition key, or use a different partition column.",
@@ -65,17 +65,17 @@ def filter_partition_rows(rows: Any, where: PartitionSelector, schema: Any) -> A
         kind = schema.field(name).type if name in schema.names else rows[name].type
         kind = kind.value_type if pa.types.is_dictionary(kind) else kind
         kind = pa.string() if pa.types.is_string_view(kind) else kind
-        kinds = (
+        comparable_types = (
             "timestamp",
             "date",
             *(("string", "large_string", "int", "bool") if isinstance(key, str) else ()),
         )
-        if not str(kind).startswith(kinds):
+        if not str(kind).startswith(comparable_types):
             continue
         with guard_key_conversion(key, name, pa.schema([(name, kind)])):
-            test = build_partition_filter(name, kind, key)
+            row_filter = build_partition_filter(name, kind, key)
         # The writer may convert values that Arrow cannot.
         with contextlib.suppress(pa.ArrowException):
             typed = pa.table({name: rows[name].cast(kind, safe=False), "": range(len(rows))})
-            rows = rows.take(typed.filter(test)[""])
+            rows = rows.take(typed.filter(row_filter)[""])
     return rows

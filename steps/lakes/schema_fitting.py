@@ -9,30 +9,30 @@ from typing import Any
 from comity.node.client import PermittedOutput
 from comity.protocol.decision_inputs.value_obligations import COARSER, FIXED, PSEUDONYM
 from comity.steps.enforcement.column_names import (
-    any_case,
     find_allowed_columns,
     find_matching_columns,
+    fold_case,
     resolve_column_obligations,
 )
 from comity.steps.enforcement.original_types import arrange_columns
 from comity.steps.tables.arrow import is_batch_reader, is_lazy_frame, pa, pd, redact_errors
-from comity.steps.tables.pandas_types import TEXTS
+from comity.steps.tables.pandas_types import STRING_TYPES
 from comity.steps.tables.table_inspection import find_column_names
 
 
 def explain_schema_mismatch(schema: Any, permitted: PermittedOutput) -> str:
     """Why a table with these columns cannot take rows under a permit; empty if it can."""
-    allowed = find_allowed_columns(schema.names, permitted, any_case)
+    allowed = find_allowed_columns(schema.names, permitted, fold_case)
     changes = resolve_column_obligations(allowed, permitted)
-    blank = {change.column for change in changes if change.code == FIXED and not change.how}
+    null_columns = {change.column for change in changes if change.code == FIXED and not change.option}
     for field in schema:
-        if not field.nullable and (field.name in blank or field.name not in allowed):
+        if not field.nullable and (field.name in null_columns or field.name not in allowed):
             return f"does not allow nulls in column {field.name!r}, which the permit withholds"
     for change in changes:
-        kind, is_year = schema.field(change.column).type, change.amount == "year"
-        is_retyped = change.code == PSEUDONYM or (change.code == COARSER and change.how != "step")
-        takes_years = is_year and str(kind).startswith(("int", "float", "double"))
-        if is_retyped and kind not in TEXTS and not takes_years:
+        kind, is_year = schema.field(change.column).type, change.value == "year"
+        is_retyped = change.code == PSEUDONYM or (change.code == COARSER and change.option != "step")
+        can_store_years = is_year and str(kind).startswith(("int", "float", "double"))
+        if is_retyped and kind not in STRING_TYPES and not can_store_years:
             return (
                 f"stores column {change.column!r} as {kind}, but {change.code} produces"
                 f" {'integers' if is_year else 'strings'}"
@@ -49,14 +49,18 @@ def conform_to_schema(value: Any, schema: Any, withheld: Collection[str], replac
         return conform_to_schema(value.collect(), schema, withheld, replaced).lazy()
     is_pandas = isinstance(value, pd.DataFrame)
     names = list(value.columns) if is_pandas else find_column_names(value) or []
-    blank = [name for name in schema.names if name not in names and find_matching_columns(withheld, name)]
-    order = [name for name in schema.names if name in names or name in blank]
-    value = arrange_columns(value, {name: None if name in blank else name for name in (*order, *names)})
+    null_columns = [
+        name for name in schema.names if name not in names and find_matching_columns(withheld, name)
+    ]
+    order = [name for name in schema.names if name in names or name in null_columns]
+    value = arrange_columns(
+        value, {name: None if name in null_columns else name for name in (*order, *names)}
+    )
     for at, name in enumerate(dict.fromkeys((*order, *names))):
         # pandas does not know the type of a column of objects without values.
         is_empty = is_pandas and value[name].dtype == object and value[name].isna().all()
         field = schema.field(name) if name in order else pa.field(name, pa.string())
-        if not is_empty and not (name in order and (name in blank or name in replaced)):
+        if not is_empty and not (name in order and (name in null_columns or name in replaced)):
             if isinstance(value, pa.Table) and name in order and not field.nullable:
                 value = value.set_column(at, value.field(at).with_nullable(False), value[name])
         elif isinstance(value, pa.Table):

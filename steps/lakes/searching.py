@@ -8,11 +8,11 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from comity.node.client import PermittedOutput
-from comity.protocol.decision_inputs.value_obligations import LISTS, REPLACEMENTS, WITHOUT_FLAGGED
+from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS, REPLACEMENTS, WITHOUT_FLAGGED
 from comity.steps.enforcement.column_names import (
-    any_case,
     find_allowed_columns,
     find_replaced_columns,
+    fold_case,
     resolve_column_obligations,
 )
 from comity.steps.lakes.hidden_columns import iter_permit_violations
@@ -20,7 +20,7 @@ from comity.steps.lakes.history import ProgressCallback, TableHistory
 from comity.steps.lakes.snapshot import FileColumn
 from comity.steps.tables.arrow import pa
 
-_WITHOUT_ROWS: Final = re.compile(
+_METADATA_FILE: Final = re.compile(
     r"_comity/\w+\.json|_delta_log/(\d{20}\..*|_last_checkpoint)|metadata/(snap-.*|.*\.metadata\.json|version-hint\.text)"
     r"|(.*/)?(\.[^/]*\.crc|deletion_vector_[^/]*\.bin|_SUCCESS)"
 )
@@ -51,16 +51,18 @@ class WithheldDataSearch:
     declared: Collection[str]
     skipped: Collection[str]
     searched: set[str] = field(default_factory=set[str])
-    _shown: dict[str, bool] = field(default_factory=dict[str, bool])
+    _visible_violation_cache: dict[str, bool] = field(default_factory=dict[str, bool])
 
     def scan_files(self, progress: ProgressCallback) -> list[WithheldDataFinding]:
         history = self.history
         current = {
             history.to_relative_name(file.name): file.name
-            for data in history.lake.files
-            for file in (data.file, *data.deletes)
+            for data_file in history.lake.files
+            for file in (data_file.file, *data_file.deletes)
         }
-        hiding = {data.file.name for data in history.lake.files if data.hides_rows}
+        files_with_deleted_rows = {
+            data_file.file.name for data_file in history.lake.files if data_file.has_deleted_rows
+        }
         findings = list(self._scan_log_statistics(current))
         names = sorted({*current, *self._list_remaining_files()})
         for done, name in enumerate(names):
@@ -70,66 +72,76 @@ class WithheldDataSearch:
             except (OSError, pa.ArrowException):
                 continue
             self.searched.add(name)
-            beyond = self._find_disallowed_columns(columns)
-            has_deleted_rows = name not in current or current[name] in hiding
-            if beyond or (has_deleted_rows and self._has_row_filter()):
+            disallowed = self._find_disallowed_columns(columns)
+            has_deleted_rows = name not in current or current[name] in files_with_deleted_rows
+            if disallowed or (has_deleted_rows and self._has_row_filter()):
                 remedy = (
-                    self._build_rewrite_remedy(beyond) if name in current else self._explain_retention(name)
+                    self._build_rewrite_remedy(disallowed)
+                    if name in current
+                    else self._explain_retention(name)
                 )
                 findings.append(
                     WithheldDataFinding(
-                        name, sorted({column.name for column in beyond}), name in current, remedy
+                        name, sorted({column.name for column in disallowed}), name in current, remedy
                     )
                 )
         return findings
 
     def list_unsearched_files(self) -> list[str]:
         """Links, other tables, and files that are neither Parquet nor a part of the log."""
-        current = {self.history.to_relative_name(data.file.name) for data in self.history.lake.files}
-        return sorted({*current, *self._list_remaining_files(), *self.history.apart} - self.searched)
+        current = {
+            self.history.to_relative_name(data_file.file.name) for data_file in self.history.lake.files
+        }
+        return sorted({*current, *self._list_remaining_files(), *self.history.excluded_paths} - self.searched)
 
     def _list_remaining_files(self) -> set[str]:
-        left = set(self.history.modified).difference(self.skipped, self.searched)
-        return {name for name in left if not _WITHOUT_ROWS.fullmatch(name)}
+        remaining = set(self.history.modified_times).difference(self.skipped, self.searched)
+        return {name for name in remaining if not _METADATA_FILE.fullmatch(name)}
 
     def _scan_log_statistics(self, current: Collection[str]) -> Iterator[WithheldDataFinding]:
         by_log: dict[str, set[str]] = {}
-        for log, file, filled in self.history.iter_file_statistics():
+        for log, file, columns_with_values in self.history.iter_file_statistics():
             if log in self.skipped:
                 continue
             self.searched.add(log)
             for permitted in self.permits:
-                beyond = set(filled).difference(find_allowed_columns(list(filled), permitted, any_case))
+                disallowed = set(columns_with_values).difference(
+                    find_allowed_columns(list(columns_with_values), permitted, fold_case)
+                )
                 # Logs cut long values, so only a current file can show that they were replaced.
                 if file not in current:
-                    beyond.update(
-                        filled if self._has_row_filter() else find_replaced_columns(filled, permitted)
+                    disallowed.update(
+                        columns_with_values
+                        if self._has_row_filter()
+                        else find_replaced_columns(columns_with_values, permitted)
                     )
-                by_log.setdefault(log, set()).update(beyond)
-        for log, beyond in sorted(by_log.items()):
+                by_log.setdefault(log, set()).update(disallowed)
+        for log, disallowed in sorted(by_log.items()):
             remedy = (
                 "This file contains min/max statistics. To remove them, rewrite the table's data files and"
                 " prune again."
             )
-            if log in self.history.shared:
+            if log in self.history.shared_files:
                 remedy = self._explain_retention(log)
-            if beyond:
-                yield WithheldDataFinding(log, sorted(beyond), current=False, remedy=remedy)
+            if disallowed:
+                yield WithheldDataFinding(log, sorted(disallowed), current=False, remedy=remedy)
 
     def _has_row_filter(self) -> bool:
         return any(
-            term.code not in REPLACEMENTS for permitted in self.permits for term in permitted.obligations
+            obligation.code not in REPLACEMENTS
+            for permitted in self.permits
+            for obligation in permitted.obligations
         )
 
-    def _build_rewrite_remedy(self, beyond: Sequence[FileColumn]) -> str:
+    def _build_rewrite_remedy(self, disallowed: Sequence[FileColumn]) -> str:
         """The statement for a current file. It empties a column only if readers get values that are not permitted."""
-        lake, emptied, first = self.history.lake, set[str](), ""
-        for column in (column for column in beyond if column.shown_as):
+        lake, columns_to_clear, prefix = self.history.lake, set[str](), ""
+        for column in (column for column in disallowed if column.current_name):
             if self._is_flag_column(column.name):
-                first = "Delete the flagged rows, and then run: "
+                prefix = "Delete the flagged rows, and then run: "
             elif column.origin == "alias" or self._has_visible_violation(column.name):
-                emptied.add(column.shown_as)
-        return first + lake.format_rewrite_statement(sorted(emptied))
+                columns_to_clear.add(column.current_name)
+        return prefix + lake.format_rewrite_statement(sorted(columns_to_clear))
 
     def _is_flag_column(self, name: str) -> bool:
         changes = (
@@ -138,24 +150,30 @@ class WithheldDataSearch:
         return any(change.code == WITHOUT_FLAGGED for change in changes)
 
     def _has_visible_violation(self, name: str) -> bool:
-        if name not in self._shown:
+        if name not in self._visible_violation_cache:
             parts = (part[name] for part in self.history.lake.iter_batches([name], self.history.lake.files))
             columns = (FileColumn(name, "shown", name, part.type, part.drop_null) for part in parts)
-            self._shown[name] = any(self._find_disallowed_columns([column]) for column in columns)
-        return self._shown[name]
+            self._visible_violation_cache[name] = any(
+                self._find_disallowed_columns([column]) for column in columns
+            )
+        return self._visible_violation_cache[name]
 
     def _find_disallowed_columns(self, columns: Sequence[FileColumn]) -> list[FileColumn]:
         """The columns that break a permit. Only a step gets the entries of lists."""
-        beyond: list[FileColumn] = []
+        disallowed: list[FileColumn] = []
         for permitted in self.permits:
-            terms = [term for term in permitted.obligations if term.code not in LISTS]
-            without_lists = replace(permitted, obligations=terms)
-            beyond += (column for column, _ in iter_permit_violations(columns, without_lists, self.declared))
-        return beyond
+            obligations = [
+                obligation for obligation in permitted.obligations if obligation.code not in LIST_FILTERS
+            ]
+            without_lists = replace(permitted, obligations=obligations)
+            disallowed += (
+                column for column, _ in iter_permit_violations(columns, without_lists, self.declared)
+            )
+        return disallowed
 
     def _explain_retention(self, name: str) -> str:
-        if name in self.history.shared:
-            return f"This file is retained for as long as {self.history.shared[name]} needs it."
+        if name in self.history.shared_files:
+            return f"This file is retained for as long as {self.history.shared_files[name]} needs it."
         return (
             "The table does not use this file. Delete it manually, unless it belongs to a write that is"
             " still in progress."

@@ -18,7 +18,7 @@ from comity.node.os_utils.local_files import compute_digest_and_size
 from comity.protocol.serialization.encoding import pack
 from comity.steps.lakes.partitions import PartitionSelector
 from comity.steps.storage.dataset_names import build_file_dataset_name
-from comity.steps.storage.interfaces import LAKE_TABLE, MeasuredVersion
+from comity.steps.storage.interfaces import LAKE_TABLE_MEDIA_TYPE, MeasuredVersion
 from comity.steps.tables.arrow import Table, pa, pc
 from comity.steps.tables.parquet_reader import ParquetReader
 from comity.steps.tables.table_inspection import InspectedTable
@@ -26,12 +26,12 @@ from comity.steps.tables.table_inspection import InspectedTable
 FileHashes: TypeAlias = dict[str, tuple[str, int]]
 """The SHA-256 (hex) and the size of files, by their marks."""
 
-_NOTES: Final = "_comity"
+_HASH_CACHE_DIR: Final = "_comity"
 """The folder in a table with the hashes of its files. `VACUUM` leaves folders with an underscore alone."""
 FIELD_ID: Final = b"PARQUET:field_id"
-_DELETE_FILE: Final = 2_147_483_546
+_POSITION_DELETE_FIELD_ID: Final = 2_147_483_546
 """The id that Iceberg reserves for the first field of a file with the positions of deleted rows."""
-_NO_VALUE: Final = ("null", "__HIVE_DEFAULT_PARTITION__")
+_NULL_PARTITION_VALUES: Final = ("null", "__HIVE_DEFAULT_PARTITION__")
 """A missing value in the name of a folder."""
 
 
@@ -40,7 +40,7 @@ class TableFile:
     """A file below a table. Its `mark` changes with its name and size, and on a local disk with each write."""
 
     name: str
-    mark: str
+    cache_key: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,9 +56,9 @@ class DataFile:
 
     file: TableFile
     rows: int
-    facts: tuple[str, ...]
+    log_metadata: tuple[str, ...]
     deletes: tuple[TableFile, ...] = ()
-    hides_rows: bool = False
+    has_deleted_rows: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ class FileColumn:
 
     name: str
     origin: Literal["shown", "alias", "dropped", "unnamed"]
-    shown_as: str
+    current_name: str
     type: Any
     read: Callable[[], Any]
 
@@ -97,7 +97,7 @@ class LakeSnapshot(ABC):
 
     def __init__(self, location: str, where: PartitionSelector) -> None:
         self.location, self.where = location.rstrip("/"), where
-        self.selected = where
+        self.file_selector = where
 
     @abstractmethod
     def iter_batches(self, names: Sequence[str], files: Collection[DataFile]) -> Iterator[Table]:
@@ -111,7 +111,7 @@ class LakeSnapshot(ABC):
     def _open_file(self, name: str, *, to_write: bool = False) -> Any: ...
 
     @abstractmethod
-    def format_rewrite_statement(self, emptied: Sequence[str] = ()) -> str:
+    def format_rewrite_statement(self, columns_to_clear: Sequence[str] = ()) -> str:
         """The statement that writes the visible rows into new files, without the values of some columns."""
 
     @abstractmethod
@@ -130,11 +130,11 @@ class LakeSnapshot(ABC):
 
     def iter_file_columns(self, file: str) -> Iterator[FileColumn]:
         """All columns of a Parquet file, of its partition and of its path. Only the file's footer is read."""
-        with self._open_file(file) as opened:
-            footer = ParquetReader(opened)
+        with self._open_file(file) as stream:
+            footer = ParquetReader(stream)
         schema, rows = footer.footer_schema, footer.rows
         fields = [(field, partial(self._read_column, file, field.name)) for field in schema]
-        if any(get_field_id(field) == _DELETE_FILE for field in schema):
+        if any(get_field_id(field) == _POSITION_DELETE_FIELD_ID for field in schema):
             # A delete file of Iceberg may repeat the rows that it deletes.
             inner = [field for row in list(schema)[2:] for field in row.type]
             fields = [(field, partial(self._read_column, file, "row", field.name)) for field in inner]
@@ -142,23 +142,23 @@ class LakeSnapshot(ABC):
             (field, partial(_repeat_value, value, rows)) for field, value in self._iter_partition_values(file)
         ]
         for field, read in fields:
-            shown_as, former = self.resolve_column_names(file, field)
-            if shown_as:
-                yield FileColumn(shown_as, "shown", shown_as, field.type, read)
-            elif not former:
+            current_name, former_names = self.resolve_column_names(file, field)
+            if current_name:
+                yield FileColumn(current_name, "shown", current_name, field.type, read)
+            elif not former_names:
                 yield FileColumn(field.name, "unnamed", "", field.type, read)
-            for name in sorted(set(former) - {shown_as}):
-                is_alias = shown_as or name.startswith("_")
-                yield FileColumn(name, "alias" if is_alias else "dropped", shown_as, field.type, read)
-        constant = {field.name for field, _ in self._iter_partition_values(file)}
+            for name in sorted(set(former_names) - {current_name}):
+                is_alias = current_name or name.startswith("_")
+                yield FileColumn(name, "alias" if is_alias else "dropped", current_name, field.type, read)
+        partition_fields = {field.name for field, _ in self._iter_partition_values(file)}
         for folder in file.split("/")[:-1]:
             name, _, value = map(unquote, folder.partition("="))
-            if value and value not in _NO_VALUE and name not in constant:
+            if value and value not in _NULL_PARTITION_VALUES and name not in partition_fields:
                 yield FileColumn(name, "alias", "", pa.string(), partial(_repeat_value, value, 1))
 
     def _read_column(self, file: str, name: str, inner: str = "") -> Any:
-        with self._open_file(file) as opened:
-            cells = ParquetReader(opened).read([name])[name]
+        with self._open_file(file) as stream:
+            cells = ParquetReader(stream).read([name])[name]
         return pc.struct_field(cells, [inner]) if inner else cells
 
     def as_table_view_with_deleted_rows(self) -> InspectedTable:
@@ -167,16 +167,19 @@ class LakeSnapshot(ABC):
         def iter_batches(names: Sequence[str]) -> Iterator[Table]:
             schema = pa.schema(self.schema.field(name).with_nullable(True) for name in names)
             for file, count in rows.items():
-                shown = {column.shown_as: column for column in self.iter_file_columns(file)}
-                cells = [shown[name].read() if name in shown else pa.nulls(count) for name in names]
+                columns_by_name = {column.current_name: column for column in self.iter_file_columns(file)}
+                cells = [
+                    columns_by_name[name].read() if name in columns_by_name else pa.nulls(count)
+                    for name in names
+                ]
                 yield pa.table(cells, list(names)).cast(schema)
 
         rows: dict[str, int] = {}
-        for data in self.files:
-            with self._open_file(data.file.name) as opened:
-                rows[data.file.name] = ParquetReader(opened).rows
+        for data_file in self.files:
+            with self._open_file(data_file.file.name) as stream:
+                rows[data_file.file.name] = ParquetReader(stream).rows
         return InspectedTable(
-            self.schema.names, lambda: sum(rows.values()), iter_batches, schemas=lambda: [self.schema]
+            self.schema.names, lambda: sum(rows.values()), iter_batches, get_schemas=lambda: [self.schema]
         )
 
     def _resolve_path(self, name: str) -> str:
@@ -192,8 +195,8 @@ class LakeSnapshot(ABC):
         return TableFile(name, _hash_value([name, stamp]))
 
     def count_rows(self, files: Collection[DataFile]) -> int:
-        if all(data.rows for data in files):
-            return sum(data.rows for data in files)
+        if all(data_file.rows for data_file in files):
+            return sum(data_file.rows for data_file in files)
         return sum(map(len, self.iter_batches(self.schema.names[:1], files)))
 
     def is_column_empty(self, name: str) -> bool:
@@ -205,7 +208,7 @@ class LakeSnapshot(ABC):
             self.schema.names,
             lambda: self.count_rows(files),
             lambda names: self.iter_batches(names, files),
-            schemas=lambda: [self.schema],
+            get_schemas=lambda: [self.schema],
         )
 
     def read_table(self, names: Sequence[str] | None = None) -> Table:
@@ -223,22 +226,26 @@ class LakeSnapshot(ABC):
 
     def measure_content(self, hashes: FileHashes | None = None) -> MeasuredVersion:
         """The digest of the schema and the files. Files that `hashes` lacks are read, and added to it."""
-        known: FileHashes = {} if hashes is None else hashes
+        known_hashes: FileHashes = {} if hashes is None else hashes
 
         def hash_file(file: TableFile) -> list[str]:
-            if file.mark not in known:
-                with self._open_file(file.name) as opened:
-                    known[file.mark] = compute_digest_and_size(opened)
-            return [file.name, known[file.mark][0]]
+            if file.cache_key not in known_hashes:
+                with self._open_file(file.name) as stream:
+                    known_hashes[file.cache_key] = compute_digest_and_size(stream)
+            return [file.name, known_hashes[file.cache_key][0]]
 
         files = sorted(
-            [hash_file(data.file), list(data.facts), sorted(map(hash_file, data.deletes))]
-            for data in self.files
+            [
+                hash_file(data_file.file),
+                list(data_file.log_metadata),
+                sorted(map(hash_file, data_file.deletes)),
+            ]
+            for data_file in self.files
         )
         return MeasuredVersion(
             _hash_value([self.format, self._list_digest_fields(), files]),
-            sum(known[mark][1] for mark in self._get_cache_keys()),
-            f"{LAKE_TABLE}; format={self.format}",
+            sum(known_hashes[cache_key][1] for cache_key in self._get_cache_keys()),
+            f"{LAKE_TABLE_MEDIA_TYPE}; format={self.format}",
             self.count_rows(self.files),
             tuple(self.schema.names),
             "table",
@@ -249,8 +256,8 @@ class LakeSnapshot(ABC):
         """The fields in the digest. A partition goes without the columns that the write of another one has added."""
         if not self.where or not self.files:
             return sorted(self.fields)
-        with self._open_file(min(data.file.name for data in self.files)) as opened:
-            in_file = ParquetReader(opened).names
+        with self._open_file(min(data_file.file.name for data_file in self.files)) as stream:
+            in_file = ParquetReader(stream).names
         return sorted(
             field
             for name, field in zip(self.schema.names, self.fields, strict=True)
@@ -258,24 +265,26 @@ class LakeSnapshot(ABC):
         )
 
     def _get_cache_keys(self) -> set[str]:
-        return {file.mark for data in self.files for file in (data.file, *data.deletes)}
+        return {file.cache_key for data_file in self.files for file in (data_file.file, *data_file.deletes)}
 
     def load_hash_cache(self) -> FileHashes:
         """The hashes that the last write has noted. Anybody can change them: trust them only if a record agrees."""
-        with contextlib.suppress(Exception), self._open_file(self._get_hash_cache_name()) as opened:
-            return msgspec.json.decode(opened.read(), type=FileHashes)
+        with contextlib.suppress(Exception), self._open_file(self._get_hash_cache_name()) as stream:
+            return msgspec.json.decode(stream.read(), type=FileHashes)
         return {}
 
     def save_hash_cache(self, hashes: FileHashes) -> None:
         """Keep the hashes for the next write. If that fails, the next write hashes all files."""
         with (
             contextlib.suppress(Exception),
-            self._open_file(self._get_hash_cache_name(), to_write=True) as opened,
+            self._open_file(self._get_hash_cache_name(), to_write=True) as stream,
         ):
-            opened.write(msgspec.json.encode({mark: hashes[mark] for mark in self._get_cache_keys()}))
+            stream.write(
+                msgspec.json.encode({cache_key: hashes[cache_key] for cache_key in self._get_cache_keys()})
+            )
 
     def _get_hash_cache_name(self) -> str:
-        return f"{_NOTES}/{_hash_value(str(sorted(self.where.items())))}.json"
+        return f"{_HASH_CACHE_DIR}/{_hash_value(str(sorted(self.where.items())))}.json"
 
 
 def get_field_id(field: Any) -> int:

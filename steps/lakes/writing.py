@@ -17,13 +17,13 @@ from typing import Any, Final
 from comity.node.client import NodeError, PermittedOutput, ReadRequest, ReadResponse
 from comity.node.client.permit_values import PermitValues
 from comity.protocol.decision_inputs.masked_columns import KEYS_DIFFER
-from comity.protocol.decision_inputs.value_obligations import LISTS, REPLACEMENTS, WITHOUT_FLAGGED
+from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS, REPLACEMENTS, WITHOUT_FLAGGED
 from comity.steps.enforcement.checking import require_within_permit, wrap_arrow_table
 from comity.steps.enforcement.column_names import (
-    any_case,
     find_allowed_columns,
     find_matching_columns,
     find_replaced_columns,
+    fold_case,
     resolve_count_obligations,
 )
 from comity.steps.enforcement.export_checks import get_columns_to_scan
@@ -57,10 +57,10 @@ from comity.steps.tables.table_inspection import InspectedTable, inspect_table_v
 
 SNAPSHOTS_MAX: Final = 100
 """Snapshots that are searched for the one before a compaction. Each costs a look at the table's log."""
-DROP_FIRST: Final = (
+DROP_TABLE_ADVICE: Final = (
     "Drop the table, which deletes its existing rows, and then materialize all partitions of the asset again."
 )
-_MET_BYTES: Final = 16
+_TAG_HASH_BYTES: Final = 16
 """Bytes of the hash of the restrictions in a media type, which has to stay short."""
 
 
@@ -74,8 +74,8 @@ class WriteMode:
         partition_columns: the columns by which the writer finds the rows of a partition.
     """
 
-    rebuild: str
-    retype: str
+    rebuild_advice: str
+    retype_advice: str
     keeps_rows: bool
     replaces_schema: bool = False
     merge_on: Sequence[str] = ()
@@ -97,15 +97,15 @@ class LakeOutput:
         together: Collection[LakeOutput] = (),
         where: PartitionSelector | None = None,
     ) -> None:
-        self._together, self._where = together, where or {}
-        self._course, self._held, self._opened = course, held, opened
+        self._sibling_partitions, self._where = together, where or {}
+        self._lifecycle, self._output, self._load_snapshot = course, held, opened
         self._mode: WriteMode | None = None
-        self._before: LakeSnapshot | None = None
-        self._replaced: LakeSnapshot | None = None
+        self._snapshot_before: LakeSnapshot | None = None
+        self._replaced_snapshot: LakeSnapshot | None = None
         """The snapshot before a write that replaces the schema."""
-        self._old = frozenset[DataFile]()
+        self._verified_files = frozenset[DataFile]()
         """The files whose rows are known to meet the permit."""
-        self._empty: set[str] = set()
+        self._empty_columns: set[str] = set()
         """The columns in which old rows were seen to have no value, so that they have no class to keep."""
         self._hashes: FileHashes = {}
 
@@ -113,58 +113,68 @@ class LakeOutput:
         """Check that the table can take rows under the permit, and that the rows which stay meet it."""
         if mode == self._mode:
             return
-        self._mode, permitted = mode, self._held.permitted
+        self._mode, permitted = mode, self._output.permitted
         _require_key_columns_unchanged(mode, permitted)
         with translate_lake_errors():
             # Such a write may mend a table that cannot be read.
             with contextlib.suppress(Exception):
-                self._replaced = self._opened() if mode.replaces_schema else None
-            lake = self._before = None if mode.replaces_schema else self._opened()
+                self._replaced_snapshot = self._load_snapshot() if mode.replaces_schema else None
+            lake = self._snapshot_before = None if mode.replaces_schema else self._load_snapshot()
             if (
                 lake is not None
-                and self._held.is_restricted
-                and (why := explain_schema_mismatch(lake.schema, permitted))
+                and self._output.is_restricted
+                and (reason := explain_schema_mismatch(lake.schema, permitted))
             ):
                 raise build_unwritable_error(
-                    "columns_changed", f"The schema of {lake.name} {why}. {mode.retype}"
+                    "columns_changed", f"The schema of {lake.name} {reason}. {mode.retype_advice}"
                 )
             if lake is None or not mode.keeps_rows or not lake.files:
                 return
             self._hashes = lake.load_hash_cache()
-            is_noted = bool(self._hashes)
+            has_cached_hashes = bool(self._hashes)
             is_recorded = self._compare_with_record(lake.measure_content(self._hashes)).admitted
-            if is_noted and not is_recorded:
+            if has_cached_hashes and not is_recorded:
                 self._hashes = {}
                 is_recorded = self._compare_with_record(lake.measure_content(self._hashes)).admitted
             previous = self._compare_with_record(UNBOUND)
             try:
                 self._require_same_pseudonym_keys(previous)
-                is_met = self._compute_restrictions_tag(lake) == _extract_restrictions_tag(previous)
-                if not (is_met and is_recorded):
-                    self._require_existing_rows_permitted(lake, is_met=is_met)
+                has_same_restrictions = self._compute_restrictions_tag(lake) == _extract_restrictions_tag(
+                    previous
+                )
+                if not (has_same_restrictions and is_recorded):
+                    self._require_existing_rows_permitted(lake, has_same_restrictions=has_same_restrictions)
             except UnwritableError as exc:
                 rules = (
-                    f" ({self._held.describe_withholding_reasons()})" if exc.cause.code != KEYS_DIFFER else ""
+                    f" ({self._output.describe_withholding_reasons()})"
+                    if exc.cause.code != KEYS_DIFFER
+                    else ""
                 )
                 problem = (
                     f"This write would keep existing rows in {lake.name} that do not satisfy the"
                     f" permit{rules}. {exc.problem} Comity never modifies existing rows. Update or delete"
-                    f" them yourself, or rebuild the table. {mode.rebuild}"
+                    f" them yourself, or rebuild the table. {mode.rebuild_advice}"
                 )
                 raise build_unwritable_error(exc.cause.code, problem, **exc.cause.parameters) from None
             if not is_recorded or self._compute_file_restrictions_tag(lake) not in previous.media_type:
                 self._require_hidden_data_permitted(lake, lake.files)
-            self._old = lake.files
-            self._empty = set() if is_met else set(filter(lake.is_column_empty, lake.schema.names))
+            self._verified_files = lake.files
+            self._empty_columns = (
+                set() if has_same_restrictions else set(filter(lake.is_column_empty, lake.schema.names))
+            )
 
     @redact_errors
-    def require_no_flagged_existing_rows(self, whole: Any) -> None:
+    def require_no_flagged_existing_rows(self, unrestricted_value: Any) -> None:
         """Check that a merge filters out no row that has an old one. That would stay, as if nobody had flagged it."""
-        lake, keys = self._before, list(self._mode.merge_on) if self._mode else []
-        flags = [term for term in self._held.permitted.obligations if term.code == WITHOUT_FLAGGED]
-        if lake is None or not (self._old and keys and flags):
+        lake, keys = self._snapshot_before, list(self._mode.merge_on) if self._mode else []
+        flags = [
+            obligation
+            for obligation in self._output.permitted.obligations
+            if obligation.code == WITHOUT_FLAGGED
+        ]
+        if lake is None or not (self._verified_files and keys and flags):
             return
-        if is_batch_reader(whole) or (seen := inspect_table_value(whole)) is None:
+        if is_batch_reader(unrestricted_value) or (view := inspect_table_value(unrestricted_value)) is None:
             raise build_unwritable_error(
                 NOT_ENFORCEABLE,
                 "To merge under a permit that filters out flagged rows, Comity must read the new rows"
@@ -172,16 +182,16 @@ class LakeOutput:
                 " table.",
             )
         old = lake.read_table(keys)
-        changes = parse_column_obligations(flags, seen.names)
+        changes = parse_column_obligations(flags, view.names)
         for flag, name in (
-            (change, name) for change in changes for name in find_matching_columns(seen.names, change.column)
+            (change, name) for change in changes for name in find_matching_columns(view.names, change.column)
         ):
-            for new in seen.parts(list(dict.fromkeys([*keys, name]))):
+            for new in view.read_columns(list(dict.fromkeys([*keys, name]))):
                 rows = (
                     new.select(keys).cast(old.schema).append_column("", pa.array(range(len(new)), pa.int64()))
                 )
-                known = new[name].take(rows.join(old, keys, join_type="left semi")[""])
-                if not satisfies_obligation(known, flag, PermitValues()):
+                existing_row_flags = new[name].take(rows.join(old, keys, join_type="left semi")[""])
+                if not satisfies_obligation(existing_row_flags, flag, PermitValues()):
                     problem = (
                         f"A row is flagged in column {name!r}, but the merge would keep its existing version"
                         f" in {lake.name}. Comity never modifies existing rows. Delete the rows with the"
@@ -189,81 +199,96 @@ class LakeOutput:
                     )
                     raise build_unwritable_error("staged_values_not_permitted", problem, column=name)
 
-    def conform_to_table(self, value: Any, kept: RestrictedTable | None) -> Any:
+    def conform_to_table(self, value: Any, restricted: RestrictedTable | None) -> Any:
         """The restricted value as the table takes it."""
         if (
-            kept is None
-            or not has_output_constraints(self._held.permitted)
+            restricted is None
+            or not has_output_constraints(self._output.permitted)
             or get_table_kind_for_class(value.__class__) is None
         ):
             return value
-        schema = self._before.schema if self._before is not None else pa.schema([])
-        replaced = find_replaced_columns(schema.names, self._held.permitted)
-        value = conform_to_schema(value, schema, kept.columns_withheld, replaced)
+        schema = self._snapshot_before.schema if self._snapshot_before is not None else pa.schema([])
+        replaced = find_replaced_columns(schema.names, self._output.permitted)
+        value = conform_to_schema(value, schema, restricted.columns_withheld, replaced)
         if (
-            self._before
-            and self._old
+            self._snapshot_before
+            and self._verified_files
             and self._mode
             and self._mode.merge_on
             and self._get_group_size_obligations()
         ):
-            self._require_group_sizes_after_merge(self._before, value, list(self._mode.merge_on))
+            self._require_group_sizes_after_merge(self._snapshot_before, value, list(self._mode.merge_on))
         return value
 
-    def verify_after_write(self, given: ValueSummary, lake: LakeSnapshot | None = None) -> MeasuredVersion:
+    def verify_after_write(self, summary: ValueSummary, lake: LakeSnapshot | None = None) -> MeasuredVersion:
         """The content after the write, of this snapshot or the newest. Only the new files are hashed and read."""
-        if self._held.place is not None and self._held.requires_inspection:
-            check_declared_location_if_written(self._held, given, must_see=False)
+        if self._output.location is not None and self._output.requires_inspection:
+            check_declared_location_if_written(self._output, summary, requires_inspection=False)
         with translate_lake_errors():
-            lake = lake or self._opened()
+            lake = lake or self._load_snapshot()
             if lake is None:
                 raise FileNotFoundError
-            content, new, gone = (
+            content, new_files, removed_files = (
                 lake.measure_content(self._hashes),
-                lake.files - self._old,
-                self._old - lake.files,
+                lake.files - self._verified_files,
+                self._verified_files - lake.files,
             )
-            self._require_new_rows(lake, given, content)
+            self._require_new_rows(lake, summary, content)
             # A merge writes old rows into new files.
-            moved = self._before.count_rows(gone) if self._before is not None else 0
-            has_old = bool(self._old) or (given.is_counted and content.rows > given.rows)
-            if has_output_constraints(self._held.permitted):
-                known = replace(given, rows=given.rows + moved, distinct={} if gone else given.distinct)
+            moved_rows = (
+                self._snapshot_before.count_rows(removed_files) if self._snapshot_before is not None else 0
+            )
+            has_old = bool(self._verified_files) or (summary.is_counted and content.rows > summary.rows)
+            if has_output_constraints(self._output.permitted):
+                adjusted_summary = replace(
+                    summary,
+                    rows=summary.rows + moved_rows,
+                    distinct={} if removed_files else summary.distinct,
+                )
                 checked = verify_stored_table(
-                    content, lake.as_table_view(new), self._held, replace(known, had_data=True)
+                    content,
+                    lake.as_table_view(new_files),
+                    self._output,
+                    replace(adjusted_summary, had_data=True),
                 )
                 content = replace(checked, rows=content.rows)
                 self._require_hidden_data_permitted(
-                    lake, new if self._has_all_previous_fields(lake) else lake.files
+                    lake, new_files if self._has_all_previous_fields(lake) else lake.files
                 )
                 # A merge can take rows out of a group, and so can the bounds of a partition.
-                if self._get_group_size_obligations() and (gone or lake.count_rows(new) < given.rows):
+                if self._get_group_size_obligations() and (
+                    removed_files or lake.count_rows(new_files) < summary.rows
+                ):
                     self._check_all_rows(content, lake, self._build_group_size_permit())
         lake.save_hash_cache(self._hashes)
-        met = (
+        tag = (
             self._compute_restrictions_tag(lake) + self._compute_file_restrictions_tag(lake)
             if content.columns
             else ""
         )
-        older = [name for name in content.columns if has_old and not find_matching_columns(self._empty, name)]
-        content = replace(content, media_type=content.media_type + met, older_columns=older)
-        return mark_older_rows(content, kept=has_old)
+        older_columns = [
+            name
+            for name in content.columns
+            if has_old and not find_matching_columns(self._empty_columns, name)
+        ]
+        content = replace(content, media_type=content.media_type + tag, older_columns=older_columns)
+        return mark_older_rows(content, has_older_rows=has_old)
 
     def verify_existing_table(self, lake: LakeSnapshot, measurement: MeasuredVersion) -> MeasuredVersion:
         """The content of a table as it is, as after a compaction. All its rows have to meet the permit."""
-        previous, permitted = self._compare_with_record(UNBOUND), self._held.permitted
-        met = (
+        previous, permitted = self._compare_with_record(UNBOUND), self._output.permitted
+        tag = (
             _extract_restrictions_tag(previous)
             if _extract_restrictions_tag(previous) and self._was_compacted(lake)
             else ""
         )
         try:
-            self._require_same_pseudonym_keys(previous, must_know=True)
+            self._require_same_pseudonym_keys(previous, require_recorded_keys=True)
             measurement = self._check_all_rows(
                 measurement,
                 lake,
                 with_obligations_satisfied(permitted)
-                if met == self._compute_restrictions_tag(lake)
+                if tag == self._compute_restrictions_tag(lake)
                 else permitted,
             )
         except UnwritableError as exc:
@@ -274,7 +299,9 @@ class LakeOutput:
             ) from None
         with translate_lake_errors():
             self._require_hidden_data_permitted(lake, lake.files)
-        return mark_older_rows(replace(measurement, media_type=measurement.media_type + met), kept=True)
+        return mark_older_rows(
+            replace(measurement, media_type=measurement.media_type + tag), has_older_rows=True
+        )
 
     @redact_errors
     def validate_partition_rows(self, value: Any) -> None:
@@ -282,38 +309,42 @@ class LakeOutput:
         if not self._where or get_table_kind_for_class(value.__class__) is None:
             return
         # A stream cannot be read twice, and `save` may add a partition's column.
-        seen = None if is_batch_reader(value) or is_lazy_frame(value) else inspect_table_value(value)
-        if seen is None or not set(self._where) <= set(seen.names):
+        view = None if is_batch_reader(value) or is_lazy_frame(value) else inspect_table_value(value)
+        if view is None or not set(self._where) <= set(view.names):
             return
         groups = (
-            resolve_count_obligations(seen.names, self._held.permitted)
+            resolve_count_obligations(view.names, self._output.permitted)
             if self._get_group_size_obligations()
             else []
         )
         grouped = {name for group in groups for name in group.columns}
-        for rows in seen.parts([name for name in seen.names if name in self._where or name in grouped]):
-            inside = {output: output._filter_partition_rows(rows) for output in (self, *self._together)}  # noqa: SLF001
+        for rows in view.read_columns(
+            [name for name in view.names if name in self._where or name in grouped]
+        ):
+            inside = {
+                output: output._filter_partition_rows(rows) for output in (self, *self._sibling_partitions)
+            }  # noqa: SLF001
             if len(rows) and not any(map(len, inside.values())):
                 raise _build_outside_partition_error(self._where, len(rows), "Nothing was written.")
-            if not grouped or grouped.difference(seen.names):
+            if not grouped or grouped.difference(view.names):
                 return
             for output, new in inside.items():
                 if len(new) < len(rows):
                     output._require_group_sizes_in_partition(new)  # noqa: SLF001
 
     def _filter_partition_rows(self, rows: Any) -> Any:
-        if self._before is None:
+        if self._snapshot_before is None:
             return filter_partition_rows(rows, self._where, pa.schema([]))
-        return filter_partition_rows(rows, self._before.selected, self._before.schema)
+        return filter_partition_rows(rows, self._snapshot_before.file_selector, self._snapshot_before.schema)
 
     def _require_group_sizes_in_partition(self, new: Any) -> None:
-        if self._before is not None and self._old:
-            old = self._before.read_table(new.column_names)
+        if self._snapshot_before is not None and self._verified_files:
+            old = self._snapshot_before.read_table(new.column_names)
             new = pa.concat_tables([old, new.cast(old.schema)])
-        held = replace(self._held, permitted=self._build_group_size_permit())
-        seen = InspectedTable(new.column_names, lambda: len(new), lambda names: [new.select(names)])
+        output = replace(self._output, permitted=self._build_group_size_permit())
+        view = InspectedTable(new.column_names, lambda: len(new), lambda names: [new.select(names)])
         try:
-            verify_stored_table(UNBOUND, seen, held, ValueSummary(names=seen.names, had_data=True))
+            verify_stored_table(UNBOUND, view, output, ValueSummary(names=view.names, had_data=True))
         except UnwritableError as exc:
             problem = (
                 "Some rows belong to another partition, and this partition would not satisfy the permit"
@@ -323,47 +354,50 @@ class LakeOutput:
 
     def _build_group_size_permit(self) -> PermittedOutput:
         """The permit's obligations about groups. Their check has to know if the ids of persons are replaced."""
-        permitted = self._held.permitted
+        permitted = self._output.permitted
         codes = (MIN_GROUP_ROWS, *(REPLACEMENTS if has_person_count_obligation(permitted) else ()))
-        return replace(permitted, obligations=[term for term in permitted.obligations if term.code in codes])
+        return replace(
+            permitted,
+            obligations=[obligation for obligation in permitted.obligations if obligation.code in codes],
+        )
 
-    def _require_new_rows(self, lake: LakeSnapshot, given: ValueSummary, content: MeasuredVersion) -> None:
+    def _require_new_rows(self, lake: LakeSnapshot, summary: ValueSummary, content: MeasuredVersion) -> None:
         """If the step has given rows, this partition or one that shares its value must have taken some."""
-        if given.is_counted and not given.rows:
+        if summary.is_counted and not summary.rows:
             return
         # Without a look before the write, only the last record shows that nothing has changed.
         is_unchanged = self._mode is None and self._compare_with_record(content).admitted
         if not is_unchanged and self._has_received_rows(lake):
             return
-        if any(other._has_received_rows(other._opened()) for other in self._together):  # noqa: SLF001
+        if any(other._has_received_rows(other._load_snapshot()) for other in self._sibling_partitions):  # noqa: SLF001
             return
-        rows = given.rows or self._count_lazy_rows(lake, given)
+        rows = summary.rows or self._count_lazy_rows(lake, summary)
         if not rows:
             return
         missing = f"Comity found none of these rows in {lake.name}."
-        if lake.selected and not self._has_new_branch_snapshots(lake):
+        if lake.file_selector and not self._has_new_branch_snapshots(lake):
             raise _build_outside_partition_error(lake.where, rows, missing)
         problem = (
             f"The step wrote {pluralize(rows, 'row')}. {missing} The table has no new files. Write to the table's main"
             " branch, or publish your branch before the write returns. If the write is a merge, declare its"
             " merge keys."
         )
-        raise build_unwritable_error("output_not_bound", problem, asset=self._held.permitted.asset)
+        raise build_unwritable_error("output_not_bound", problem, asset=self._output.permitted.asset)
 
-    def _count_lazy_rows(self, lake: LakeSnapshot, given: ValueSummary) -> int:
+    def _count_lazy_rows(self, lake: LakeSnapshot, summary: ValueSummary) -> int:
         """The rows of a lazy value. Counting may run its query again, so it comes last."""
-        if given.count is None:
+        if summary.count is None:
             problem = (
                 f"There are no new files in {lake.name}, and Comity cannot count the rows that the step"
                 " wrote. Return a pandas, Polars, or Arrow table."
             )
-            raise build_unwritable_error("output_not_bound", problem, asset=self._held.permitted.asset)
-        return given.count()
+            raise build_unwritable_error("output_not_bound", problem, asset=self._output.permitted.asset)
+        return summary.count()
 
     def _has_received_rows(self, lake: LakeSnapshot | None) -> bool:
         if lake is None or not lake.files:
             return False
-        before = self._before or self._replaced
+        before = self._snapshot_before or self._replaced_snapshot
         if before is None or lake.files - before.files:
             return True
         if self._has_new_branch_snapshots(lake):
@@ -372,50 +406,56 @@ class LakeOutput:
         return bool(self._mode and self._mode.merge_on)
 
     def _has_new_branch_snapshots(self, lake: LakeSnapshot) -> bool:
-        before = self._before or self._replaced
+        before = self._snapshot_before or self._replaced_snapshot
         return before is not None and bool(lake.other_snapshots - before.other_snapshots)
 
     def _has_all_previous_fields(self, lake: LakeSnapshot) -> bool:
         """Whether the write has left the columns of old files under the names by which they were checked."""
-        return self._before is None or set(self._before.fields) <= set(lake.fields)
+        return self._snapshot_before is None or set(self._snapshot_before.fields) <= set(lake.fields)
 
     def _require_hidden_data_permitted(self, lake: LakeSnapshot, files: Collection[DataFile]) -> None:
         """Check the values that some files keep beside the rows and columns which a reader gets."""
-        if not self._held.is_strict:
+        if not self._output.is_strict:
             return
-        checked = {data.file for data in self._old}
-        columns = chain.from_iterable(self._iter_unchecked_columns(lake, data) for data in files)
-        if excess := next(iter_permit_violations(columns, self._held.permitted, self._held.declared), None):
-            column, error = excess
-            emptied = [column.shown_as] if column.shown_as else []
-            fact = str(error) + "".join(
-                f" The column has since been renamed to {name!r}." for name in emptied if name != column.name
+        checked = {data_file.file for data_file in self._verified_files}
+        columns = chain.from_iterable(self._iter_unchecked_columns(lake, data_file) for data_file in files)
+        if violation := next(
+            iter_permit_violations(columns, self._output.permitted, self._output.declared), None
+        ):
+            column, error = violation
+            columns_to_clear = [column.current_name] if column.current_name else []
+            detail = str(error) + "".join(
+                f" The column has since been renamed to {name!r}."
+                for name in columns_to_clear
+                if name != column.name
             )
-            raise self._build_hidden_data_error(lake, error, fact, emptied)
-        if any(data.hides_rows for data in files if data.file not in checked):
+            raise self._build_hidden_data_error(lake, error, detail, columns_to_clear)
+        if any(data_file.has_deleted_rows for data_file in files if data_file.file not in checked):
             try:
-                self._check_all_rows(UNBOUND, lake, seen=lake.as_table_view_with_deleted_rows())
+                self._check_all_rows(UNBOUND, lake, view=lake.as_table_view_with_deleted_rows())
             except UnwritableError as exc:
-                fact = f"This check includes rows hidden by a deletion vector or a delete file. {exc.problem}"
-                raise self._build_hidden_data_error(lake, exc, fact, []) from None
+                detail = (
+                    f"This check includes rows hidden by a deletion vector or a delete file. {exc.problem}"
+                )
+                raise self._build_hidden_data_error(lake, exc, detail, []) from None
 
-    def _iter_unchecked_columns(self, lake: LakeSnapshot, data: DataFile) -> Iterator[FileColumn]:
-        is_renamed = data in self._old
-        for column in lake.iter_file_columns(data.file.name):
+    def _iter_unchecked_columns(self, lake: LakeSnapshot, data_file: DataFile) -> Iterator[FileColumn]:
+        is_renamed = data_file in self._verified_files
+        for column in lake.iter_file_columns(data_file.file.name):
             if is_renamed or column.origin != "shown" or pa.types.is_nested(column.type):
                 yield column
-        for file in data.deletes:
+        for file in data_file.deletes:
             if not file.name.endswith(".puffin"):
-                yield from (replace(column, shown_as="") for column in lake.iter_file_columns(file.name))
+                yield from (replace(column, current_name="") for column in lake.iter_file_columns(file.name))
 
     def _build_hidden_data_error(
-        self, lake: LakeSnapshot, error: UnwritableError, fact: str, emptied: Sequence[str]
+        self, lake: LakeSnapshot, error: UnwritableError, detail: str, columns_to_clear: Sequence[str]
     ) -> UnwritableError:
         problem = (
             f"The current files of {lake.name} contain data that the permit does not allow"
-            f" ({self._held.describe_withholding_reasons()}). {fact} Comity never modifies existing files."
-            " To purge the values,"
-            f" rewrite the files: {lake.format_rewrite_statement(emptied)}"
+            f" ({self._output.describe_withholding_reasons()})."
+            f" {detail} Comity never modifies existing files. To purge the values,"
+            f" rewrite the files: {lake.format_rewrite_statement(columns_to_clear)}"
         )
         code = "column_not_permitted" if error.cause.code.startswith("staged_") else error.cause.code
         return build_unwritable_error(code, problem, **error.cause.parameters)
@@ -425,22 +465,22 @@ class LakeOutput:
         measurement: MeasuredVersion,
         lake: LakeSnapshot,
         permitted: PermittedOutput | None = None,
-        seen: InspectedTable | None = None,
+        view: InspectedTable | None = None,
     ) -> MeasuredVersion:
         """The content with its permitted columns, after a look at all rows."""
-        held = replace(self._held, permitted=permitted or self._held.permitted)
+        output = replace(self._output, permitted=permitted or self._output.permitted)
         summary = ValueSummary(
-            names=list(find_allowed_columns(lake.schema.names, held.permitted, any_case)), had_data=True
+            names=list(find_allowed_columns(lake.schema.names, output.permitted, fold_case)), had_data=True
         )
-        return verify_stored_table(measurement, seen or lake.as_table_view(lake.files), held, summary)
+        return verify_stored_table(measurement, view or lake.as_table_view(lake.files), output, summary)
 
-    def _require_existing_rows_permitted(self, lake: LakeSnapshot, *, is_met: bool) -> None:
+    def _require_existing_rows_permitted(self, lake: LakeSnapshot, *, has_same_restrictions: bool) -> None:
         """Old rows must pass the permit's checks, or be a compaction of a version with the same restrictions."""
         try:
             self._check_all_rows(UNBOUND, lake)
         except UnwritableError:
             # The comparison needs all rows in memory, so it comes last.
-            if not (is_met and self._was_compacted(lake)):
+            if not (has_same_restrictions and self._was_compacted(lake)):
                 raise
 
     def _was_compacted(self, lake: LakeSnapshot) -> bool:
@@ -458,20 +498,28 @@ class LakeOutput:
         return False
 
     def _compare_with_record(self, measurement: MeasuredVersion) -> ReadResponse:
-        return compare_with_record(self._course, self._held.permitted, measurement)
+        return compare_with_record(self._lifecycle, self._output.permitted, measurement)
 
-    def _require_same_pseudonym_keys(self, previous: ReadResponse, *, must_know: bool = False) -> None:
+    def _require_same_pseudonym_keys(
+        self, previous: ReadResponse, *, require_recorded_keys: bool = False
+    ) -> None:
         """Refuse pseudonyms under another key than the previous record names.
 
         One set of keys has to contain the other. A record without keys passes, unless `must_know`.
         """
-        now, before = (
-            self._course.get_started_output(self._held.permitted).list_pseudonym_key_ids(),
+        current_keys, previous_keys = (
+            self._lifecycle.get_started_output(self._output.permitted).list_pseudonym_key_ids(),
             previous.pseudonym_keys,
         )
-        if now and (before or must_know) and not (set(now) <= set(before) or set() < set(before) <= set(now)):
+        if (
+            current_keys
+            and (previous_keys or require_recorded_keys)
+            and not (
+                set(current_keys) <= set(previous_keys) or set() < set(previous_keys) <= set(current_keys)
+            )
+        ):
             problem = "No record identifies the key that was used for the existing pseudonyms"
-            if before:
+            if previous_keys:
                 problem = "The existing pseudonyms were created with a different key"
             raise build_unwritable_error(
                 KEYS_DIFFER, f"{problem}, so one person could end up with two pseudonyms."
@@ -479,11 +527,14 @@ class LakeOutput:
 
     def _compute_restrictions_tag(self, lake: LakeSnapshot) -> str:
         """The part of a media type that names the restrictions, with the entries of their lists."""
-        permitted = self._held.permitted
-        allowed = find_allowed_columns(lake.schema.names, permitted, any_case)
-        terms = sorted((term.code, str(sorted(term.parameters.items()))) for term in permitted.obligations)
+        permitted = self._output.permitted
+        allowed = find_allowed_columns(lake.schema.names, permitted, fold_case)
+        obligations = sorted(
+            (obligation.code, str(sorted(obligation.parameters.items())))
+            for obligation in permitted.obligations
+        )
         hashing = hashlib.sha256(
-            ascii([[name for name in lake.schema.names if name not in allowed], terms]).encode()
+            ascii([[name for name in lake.schema.names if name not in allowed], obligations]).encode()
         )
         if needs_pii_scan(permitted):
             hashing.update(
@@ -491,41 +542,47 @@ class LakeOutput:
             )
         lists = (permitted.values or PermitValues()).lists
         for name in sorted(
-            str(term.parameters["list"]) for term in permitted.obligations if term.code in LISTS
+            str(obligation.parameters["list"])
+            for obligation in permitted.obligations
+            if obligation.code in LIST_FILTERS
         ):
             if name in lists:
                 for part in (lists[name].key, lists[name].hashes):
                     hashing.update(hashlib.sha256(part).digest())
-        return f"; met={hashing.digest()[:_MET_BYTES].hex()}"
+        return f"; met={hashing.digest()[:_TAG_HASH_BYTES].hex()}"
 
     def _compute_file_restrictions_tag(self, lake: LakeSnapshot) -> str:
-        """As `_restrictions_tag`, for files, which can have columns beyond the schema. Earlier releases wrote none."""
-        permitted = self._held.permitted
-        terms = [
+        """As `_compute_restrictions_tag`, for files, which can have columns beyond the schema. Earlier releases wrote none."""
+        permitted = self._output.permitted
+        tag_inputs = [
             self._compute_restrictions_tag(lake),
             permitted.columns,
             permitted.withheld_keys,
             permitted.all_columns,
         ]
-        terms += [sorted(permitted.ended), self._held.is_strict]
-        return f"; files={hashlib.sha256(ascii(terms).encode()).digest()[:_MET_BYTES].hex()}"
+        tag_inputs += [sorted(permitted.ended), self._output.is_strict]
+        return f"; files={hashlib.sha256(ascii(tag_inputs).encode()).digest()[:_TAG_HASH_BYTES].hex()}"
 
     def _get_group_size_obligations(self) -> list[Any]:
-        return [term for term in self._held.permitted.obligations if term.code == MIN_GROUP_ROWS]
+        return [
+            obligation
+            for obligation in self._output.permitted.obligations
+            if obligation.code == MIN_GROUP_ROWS
+        ]
 
     @redact_errors
     def _require_group_sizes_after_merge(self, lake: LakeSnapshot, value: Any, keys: list[str]) -> None:
         """Check before a merge that it leaves no small group behind: it can move rows to other groups."""
-        seen, permitted = (
+        view, permitted = (
             inspect_table_value(value),
-            replace(self._held.permitted, obligations=self._get_group_size_obligations()),
+            replace(self._output.permitted, obligations=self._get_group_size_obligations()),
         )
-        groups = resolve_count_obligations(seen.names if seen is not None else (), permitted)
-        names = list(dict.fromkeys([*keys, *(name for obliged in groups for name in obliged.columns)]))
+        groups = resolve_count_obligations(view.names if view is not None else (), permitted)
+        names = list(dict.fromkeys([*keys, *(name for group in groups for name in group.columns)]))
         old = lake.read_table(names)
-        if seen is None:
+        if view is None:
             return
-        for new in (part.cast(old.schema) for part in seen.parts(names)):
+        for new in (part.cast(old.schema) for part in view.read_columns(names)):
             merged = pa.concat_tables(
                 [old.join(new.select(keys), keys, join_type="left anti").cast(old.schema), new]
             )
@@ -534,13 +591,13 @@ class LakeOutput:
 
 
 def compare_with_record(
-    course: StepLifecycle, permitted: PermittedOutput, content: MeasuredVersion
+    lifecycle: StepLifecycle, permitted: PermittedOutput, content: MeasuredVersion
 ) -> ReadResponse:
     """The node's comparison of a content with the newest record of an output."""
-    realm = course.answer.apart
-    form = ReadRequest("", permitted.asset, content.digest, content.size, permitted.partition, realm=realm)
+    realm = lifecycle.response.apart
+    request = ReadRequest("", permitted.asset, content.digest, content.size, permitted.partition, realm=realm)
     try:
-        return course.client.verify_input(form)
+        return lifecycle.client.verify_input(request)
     except NodeError as exc:
         raise translate_node_error(
             WriteRefused, f"Cannot read the record for {permitted.asset}", exc
@@ -549,12 +606,12 @@ def compare_with_record(
 
 def _require_key_columns_unchanged(mode: WriteMode, permitted: PermittedOutput) -> None:
     """Check that the permit leaves alone the columns by which a writer finds old rows."""
-    merging = (
+    merge_remedy = (
         "Overwrite the table on each run, or merge on a column that the permit leaves unchanged."
-        f" {mode.rebuild}"
+        f" {mode.rebuild_advice}"
     )
-    for names, role, cure in (
-        (mode.merge_on, "merge key", merging),
+    for names, role, remedy in (
+        (mode.merge_on, "merge key", merge_remedy),
         (
             mode.partition_columns,
             "partition column",
@@ -562,27 +619,27 @@ def _require_key_columns_unchanged(mode: WriteMode, permitted: PermittedOutput) 
         ),
     ):
         allowed, replaced = (
-            find_allowed_columns(names, permitted, any_case),
+            find_allowed_columns(names, permitted, fold_case),
             find_replaced_columns(names, permitted),
         )
-        if lost := [name for name in names if name in replaced or name not in allowed]:
-            name = lost[0]
-            what = "masks" if name in allowed else "withholds"
-            why = (
-                f"The permit {what} the {role} {name!r}, so new rows could not be matched with existing"
-                f" rows. {cure}"
+        if affected_columns := [name for name in names if name in replaced or name not in allowed]:
+            name = affected_columns[0]
+            verb = "masks" if name in allowed else "withholds"
+            reason = (
+                f"The permit {verb} the {role} {name!r}, so new rows could not be matched with existing"
+                f" rows. {remedy}"
             )
-            raise build_unwritable_error(NOT_ENFORCEABLE, why)
+            raise build_unwritable_error(NOT_ENFORCEABLE, reason)
     if not mode.merge_on:
         return
     for obligation in find_unverifiable_count_obligations(permitted):
         if obligation.code == MIN_GROUP_ROWS:
-            what = "masks" if is_column_allowed(permitted, obligation.column) else "withholds"
-            why = (
+            verb = "masks" if is_column_allowed(permitted, obligation.column) else "withholds"
+            reason = (
                 "A merge can shrink groups below the minimum size, and Comity cannot check them, because"
-                f" the permit {what} column {obligation.column!r}."
+                f" the permit {verb} column {obligation.column!r}."
             )
-            raise build_unwritable_error(NOT_ENFORCEABLE, f"{why} Append or overwrite instead.")
+            raise build_unwritable_error(NOT_ENFORCEABLE, f"{reason} Append or overwrite instead.")
 
 
 def _build_outside_partition_error(where: PartitionSelector, rows: int, outcome: str) -> UnwritableError:

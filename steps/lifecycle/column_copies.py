@@ -30,10 +30,10 @@ from comity.node.client.column_schemas import (
 from comity.protocol.decision_inputs.column_classes import compute_column_key, compute_matching_keys
 from comity.protocol.serialization.name_escaping import AssetName, escape_asset_name, escape_column_name
 from comity.steps.enforcement.column_names import (
-    any_case,
     find_allowed_columns,
     find_matching_columns,
     find_replaced_columns,
+    fold_case,
 )
 from comity.steps.lifecycle.errors import StepRefused, translate_node_error
 from comity.steps.node_access.retrying_client import RetryingClient
@@ -49,20 +49,20 @@ class ColumnCopyDetector:
     def __init__(self, client: RetryingClient, answer: StepResponse, *, are_inputs_recorded: bool) -> None:
         self._client, self._are_inputs_recorded = client, are_inputs_recorded
         self._loaded: LoadedColumns | None = None
-        self._noted_parts: set[tuple[str, object]] = set()
+        self._tracked_parts: set[tuple[str, object]] = set()
         self.refresh(answer)
 
-    def refresh(self, answer: StepResponse) -> None:
+    def refresh(self, response: StepResponse) -> None:
         """Take the classes from the intent of an answer. Raises: StepError: the node does not give them."""
-        self.copies = answer.column_copies
+        self.copies = response.column_copies
         try:
-            self._compared = self._client.get_compared_columns(answer.intent)
+            self._compared = self._client.get_compared_columns(response.intent)
         except NotFoundError:
             # A node of an earlier release knows no copies.
             self._compared = ComparedColumns()
         except NodeError as exc:
             raise translate_node_error(
-                StepRefused, "Cannot determine the data classes of the inputs", exc, answer
+                StepRefused, "Cannot determine the data classes of the inputs", exc, response
             ) from exc
 
     @property
@@ -72,17 +72,19 @@ class ColumnCopyDetector:
 
     def track_input(self, asset: str, value: object, part: object) -> None:
         """Remember the values of a loaded input, unless this `part` of it was loaded before."""
-        if not self.has_classified_inputs or (asset, part) in self._noted_parts:
+        if not self.has_classified_inputs or (asset, part) in self._tracked_parts:
             return
         from comity.steps.enforcement.copy_matching import LoadedColumns
         from comity.steps.tables.arrow import redact_errors
         from comity.steps.tables.column_values import iter_in_memory_columns
 
         self._loaded = self._loaded or LoadedColumns()
-        classes = [compared for of_output in self._compared.classes.values() for compared in of_output]
-        columns = redact_errors(lambda: list(iter_in_memory_columns(value, unchanging=True)))()
+        classes = [
+            compared for output_classes in self._compared.classes.values() for compared in output_classes
+        ]
+        columns = redact_errors(lambda: list(iter_in_memory_columns(value, snapshot=True)))()
         if columns:
-            self._noted_parts.add((asset, part))
+            self._tracked_parts.add((asset, part))
         redact_errors(self._loaded.add_table)(
             asset, columns, lambda name: bool(_get_input_column_classes(asset, name, classes))
         )
@@ -102,7 +104,7 @@ class ColumnCopyDetector:
         """Whether an output has to be compared, because it could get a class from a loaded column."""
         return bool(self._get_classified_sources(asset))
 
-    def find_new_copies(self, output: PermittedOutput, form: OutputSpec, table: object) -> list[ColumnCopy]:
+    def find_new_copies(self, output: PermittedOutput, spec: OutputSpec, table: object) -> list[ColumnCopy]:
         """The copies that need a second decision: permitted columns with classed values that the voters did not judge.
 
         It warns of each copy, of columns that may be copies, and of copies that a coalition's edition does not count.
@@ -113,7 +115,7 @@ class ColumnCopyDetector:
         """
         from comity.steps.tables.column_values import UNNAMED_INDEX
 
-        copies = self._find_copies(output, form, table)
+        copies = self._find_copies(output, spec, table)
         for copy in copies:
             if copy.column == UNNAMED_INDEX:
                 text = (
@@ -129,7 +131,7 @@ class ColumnCopyDetector:
                 )
         return copies
 
-    def _find_copies(self, output: PermittedOutput, form: OutputSpec, table: object) -> list[ColumnCopy]:
+    def _find_copies(self, output: PermittedOutput, spec: OutputSpec, table: object) -> list[ColumnCopy]:
         """The copies of loaded columns that give a permitted column a class or mask which the voters did not judge.
 
         Known copies, doubtful matches and columns listed as plain do not count. Matches with the same names merge.
@@ -137,33 +139,33 @@ class ColumnCopyDetector:
         from comity.steps.enforcement.copy_matching import find_copied_columns
         from comity.steps.tables.column_values import UNNAMED_INDEX, iter_computed_columns
 
-        classed = self._get_classified_sources(output.asset)
+        classified = self._get_classified_sources(output.asset)
         loaded = self._list_loaded_columns()
         known = {(copy.column, copy.source) for copy in self.copies if copy.asset == output.asset}
-        classed = {
+        classified = {
             column: classes
-            for column, classes in classed.items()
-            if _is_copy_source_candidate(column, classed)
+            for column, classes in classified.items()
+            if _is_copy_source_candidate(column, classified)
         }
 
         def get_declared_sources(name: str) -> list[str]:
-            notes = (note for note in form.column_notes if find_matching_columns([note.name], name))
+            notes = (note for note in spec.column_notes if find_matching_columns([note.name], name))
             return [source for note in notes for source in note.sources]
 
         @cache
         def find_unevaluated_sources(name: str) -> dict[InputColumn, list[ComparedClass]]:
-            is_withheld = name != UNNAMED_INDEX and not find_allowed_columns([name], output, any_case)
+            is_withheld = name != UNNAMED_INDEX and not find_allowed_columns([name], output, fold_case)
             if is_withheld:
                 return {}
             sources: dict[InputColumn, list[ComparedClass]] = {}
-            for source, source_classes in classed.items():
+            for source, source_classes in classified.items():
                 if (name, source.name) in known:
                     continue
-                unjudged = list(
+                unevaluated = list(
                     _iter_unevaluated_classes(name, get_declared_sources(name), source.name, source_classes)
                 )
-                if unjudged:
-                    sources[source] = unjudged
+                if unevaluated:
+                    sources[source] = unevaluated
             return sources
 
         def find_previously_copied_sources(name: str) -> list[InputColumn]:
@@ -197,8 +199,10 @@ class ColumnCopyDetector:
         or all classes belong to coalitions whose edition knows no copies.
         """
         classes = [compared for compared in classes if _compute_exact_key(match.column) not in compared.plain]
-        counted = sorted({compared.column_class for compared in classes if not compared.upgrade})
-        copy = ColumnCopy(asset, match.column, match.source.name, counted, is_whole=match.extent == "all")
+        enforced_classes = sorted({compared.column_class for compared in classes if not compared.upgrade})
+        copy = ColumnCopy(
+            asset, match.column, match.source.name, enforced_classes, is_whole=match.extent == "all"
+        )
         if not classes:
             if copy.is_whole:
                 self._client.warn(
@@ -207,11 +211,11 @@ class ColumnCopyDetector:
                 )
             return None
         if match.extent == "doubtful":
-            cure = "add it to the masking rule" if REPLACED in counted else "declare its source"
+            fix = "add it to the masking rule" if REPLACED in enforced_classes else "declare its source"
             self._client.warn(
                 f"Column `{copy.column}` in {asset} may be a copy of `{copy.source}`. Comity left it"
                 " unchanged, because the matching values could be a coincidence or come from another input"
-                f" column. If it is a copy, {cure}. Otherwise, list it under `plain` in the policy."
+                f" column. If it is a copy, {fix}. Otherwise, list it under `plain` in the policy."
             )
             return None
         for upgrade in sorted({compared.upgrade for compared in classes if compared.upgrade}):
@@ -219,19 +223,21 @@ class ColumnCopyDetector:
                 f"In {asset}, {copy.describe()}, but the coalition's rules do not apply to copied columns"
                 f" yet. Declare the column's source, or upgrade the coalition {upgrade}"
             )
-        return copy if counted else None
+        return copy if enforced_classes else None
 
 
 def _is_copy_source_candidate(
-    column: InputColumn, classed: Mapping[InputColumn, Sequence[ComparedClass]]
+    column: InputColumn, classified: Mapping[InputColumn, Sequence[ComparedClass]]
 ) -> bool:
     """Whether copies of an input column are searched for.
 
     A replacement names a column without its input, so it matches that name in all inputs. If some of these columns
     have a class, only they count. Otherwise all of them count.
     """
-    same_name = [other for other in classed if any_case(other.name) == any_case(column.name)]
-    with_class = [other for other in same_name if any(compared.column_class for compared in classed[other])]
+    same_name = [other for other in classified if fold_case(other.name) == fold_case(column.name)]
+    with_class = [
+        other for other in same_name if any(compared.column_class for compared in classified[other])
+    ]
     return column in (with_class or same_name)
 
 
@@ -295,7 +301,7 @@ def reject_mixed_columns(
         name = copy.source if by_source else copy.column
         # A permit's list has only the output's columns. A source that it lacks may still be allowed.
         can_tell_by_name = not (by_source and output.columns)
-        is_withheld = not find_allowed_columns([name], output, any_case) and can_tell_by_name
+        is_withheld = not find_allowed_columns([name], output, fold_case) and can_tell_by_name
         if is_withheld or find_replaced_columns([name], output):
             text = (
                 f"Column {copy.describe()}, which the permit {'withholds' if is_withheld else 'masks'}."

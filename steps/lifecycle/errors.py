@@ -22,14 +22,14 @@ from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.formats import UnwritableError
 
-DENIED: Final = (NotPermittedError, InvalidRequestError, NotFoundError)
+DENIAL_ERRORS: Final = (NotPermittedError, InvalidRequestError, NotFoundError)
 """Errors by which the node denies a request. After any other error it may have acted on it."""
-APPENDED: Final = (
+APPENDED_ROWS_NOTE: Final = (
     "The rows may already have been written, and a retry would append them again. Check the table before"
     " retrying."
 )
 """The note on an error that is not retryable for this reason."""
-_OUTAGES: Final = (
+_OUTAGE_ERRNOS: Final = (
     errno.EDQUOT, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.EIO, errno.ENOSPC, errno.ENOTCONN, errno.ESTALE,
     errno.ETIMEDOUT,
 )  # fmt: skip
@@ -61,7 +61,10 @@ class StepError(ComityError):
         # A copy of a column may be the only reason for a restriction that stops the step.
         copies = (copy.describe() for copy in (answer.column_copies if answer is not None else ()))
         super().__init__(
-            message + "".join(f" ({words})" for words in dict.fromkeys(copies) if words not in message)
+            message
+            + "".join(
+                f" ({description})" for description in dict.fromkeys(copies) if description not in message
+            )
         )
         self.causes = list(causes)
         self.answer = answer
@@ -92,7 +95,7 @@ class StepError(ComityError):
     def has_appended(self) -> bool:
         """Whether the step had already appended rows to a store when the error occurred."""
         errors = (self, self.__cause__)
-        return any(APPENDED in getattr(error, "__notes__", ()) for error in errors)
+        return any(APPENDED_ROWS_NOTE in getattr(error, "__notes__", ()) for error in errors)
 
     @property
     def codes(self) -> list[str]:
@@ -169,7 +172,7 @@ def _is_outage(error: BaseException | None) -> bool:
     """Whether an error of a store, or the error that it reports, may go away by itself."""
     if isinstance(error, ComityError):
         return error.retryable or _is_outage(error.__cause__)
-    return isinstance(error, OSError) and error.errno in _OUTAGES
+    return isinstance(error, OSError) and error.errno in _OUTAGE_ERRNOS
 
 
 def build_input_missing_error(message: str, asset: str) -> InputMissing:
@@ -177,39 +180,39 @@ def build_input_missing_error(message: str, asset: str) -> InputMissing:
     return InputMissing(message, [CodedReason("file_missing", {"asset": asset})], is_local=False)
 
 
-def build_store_error(kind: type[StepRefused], what: str, error: ComityError) -> StepRefused:
+def build_store_error(error_class: type[StepRefused], what: str, error: ComityError) -> StepRefused:
     """The error for a file, a database or a setting of a store that cannot be used."""
     text, causes = f"{what}: {error}", [CodedReason("file_unusable", message=str(error))]
     details = {"outcome": "unavailable"} if _is_outage(error) else {}
     # Local errors are reported to the node, which must not get an engine's error text.
-    return kind(text, causes, is_local=not isinstance(error, EngineFailedError), details=details)
+    return error_class(text, causes, is_local=not isinstance(error, EngineFailedError), details=details)
 
 
 @contextlib.contextmanager
 def translate_store_errors(
-    kind: type[StepRefused], what: str, answer: StepResponse | None
+    error_class: type[StepRefused], what: str, response: StepResponse | None
 ) -> Generator[None]:
     """Turn the errors of tables and stores into an error of the step; `what` says what they prevent."""
     what = unescape_asset_names(what)
     try:
         yield
     except UnwritableError as exc:
-        raise kind(f"{what}: {exc}", [exc.cause], answer) from exc
+        raise error_class(f"{what}: {exc}", [exc.cause], response) from exc
     except (FileError, ConfigError) as exc:
-        raise build_store_error(kind, what, exc) from exc
+        raise build_store_error(error_class, what, exc) from exc
 
 
 def translate_node_error(
-    kind: type[StepRefused], what: str, error: NodeError, answer: StepResponse | None = None
+    error_class: type[StepRefused], what: str, error: NodeError, answer: StepResponse | None = None
 ) -> StepError:
     """The error for a request to the node: of `kind` if the node denied it, otherwise `NodeUnavailable`."""
-    if not isinstance(error, DENIED):
+    if not isinstance(error, DENIAL_ERRORS):
         return build_node_unavailable_error(what, error)
     causes = [CodedReason(error.code, message=format_clause(error.message))]
     if answer is not None and answer.outcome == "refuse" and answer.causes:
         causes += answer.causes
         what += f" ({'; '.join(cause.describe() for cause in answer.causes)})"
-    return kind(f"{what}: {error}", causes, answer, node_error=error)
+    return error_class(f"{what}: {error}", causes, answer, node_error=error)
 
 
 def build_node_unavailable_error(what: str, error: ComityError) -> NodeUnavailable:

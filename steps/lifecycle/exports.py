@@ -29,7 +29,7 @@ from comity.protocol.serialization.name_escaping import (
     split_asset_name,
 )
 from comity.steps.enforcement.export_checks import get_asset_path, looks_like_email, require_allowlist
-from comity.steps.enforcement.obligations import NAMED_MAX
+from comity.steps.enforcement.obligations import ERROR_COLUMNS_MAX
 from comity.steps.engines.exports import ColumnReporter
 from comity.steps.engines.table import Query
 from comity.steps.node_access.node_location import read_project_policies
@@ -39,8 +39,8 @@ from comity.steps.tables.formats import build_unwritable_error
 if TYPE_CHECKING:
     from comity.steps.evidence.direct_writes import DirectWrite
 
-_UNSEEN: Final = ExportTerms("open", is_unseen=True)
-_UPLOADS: Final = ("upload", "put")
+_UNINSPECTED_TERMS: Final = ExportTerms("open", is_unseen=True)
+_UPLOAD_CALL_PREFIXES: Final = ("upload", "put")
 """The beginnings of the calls that send a file to another service."""
 
 
@@ -56,18 +56,20 @@ class StepExports:
     """The exports among the outputs of one step. `project` is the folder of its code, if that is known."""
 
     def __init__(self, client: RetryingClient, form: StepRequest, project: Path | None) -> None:
-        self._client, self._form, self._project = client, form, project
-        self._lines: dict[str, _LocalPolicySettings] = {}
+        self._client, self._request, self._project = client, form, project
+        self._local_settings: dict[str, _LocalPolicySettings] = {}
         self._own_writes: dict[str, list[str]] = {}
-        self._notes: dict[str, ReturnedColumns] = {}
-        self._unseen: set[str] = set()
+        self._reported_columns: dict[str, ReturnedColumns] = {}
+        self._uninspected: set[str] = set()
 
     def apply_local_settings(self, output: PermittedOutput) -> PermittedOutput:
         """An output with its harmless values. If its result is sent unseen, nothing is taken out of it."""
         if output.export is None:
             return output
-        if output.asset in self._unseen:
-            return replace(output, columns=[], all_columns=True, ended={}, classed=[], export=_UNSEEN)
+        if output.asset in self._uninspected:
+            return replace(
+                output, columns=[], all_columns=True, ended={}, classed=[], export=_UNINSPECTED_TERMS
+            )
         if not output.export.is_scanned_for_pii:
             return output
         return replace(
@@ -91,9 +93,9 @@ class StepExports:
         return any(policy.get("closed") for policy in self._policies)
 
     def _get_local_settings(self, asset: str) -> _LocalPolicySettings:
-        if asset not in self._lines:
+        if asset not in self._local_settings:
             entries = [_find_policy_entry(policy, asset) for policy in self._policies]
-            self._lines[asset] = _LocalPolicySettings(
+            self._local_settings[asset] = _LocalPolicySettings(
                 [
                     value
                     for table in (*self._policies, *entries)
@@ -101,7 +103,7 @@ class StepExports:
                 ],
                 [call for entry in entries for call in _get_string_list(entry, "own_writes")],
             )
-        return self._lines[asset]
+        return self._local_settings[asset]
 
     # Steps that ship data themselves
 
@@ -111,10 +113,10 @@ class StepExports:
         """Warn of the calls by which an export's code writes or uploads data, unless its entry accepts them."""
         if output.export is None or output.asset in self._own_writes:
             return
-        places, line = self._find_unaccepted_writes(output, map(_format_call_site, scan()))
-        if places:
+        call_sites, line = self._find_unaccepted_writes(output, map(_format_call_site, scan()))
+        if call_sites:
             self._client.warn(
-                f"The code for {get_asset_path(output)} appears to write or upload data directly: {places}. Comity"
+                f"The code for {get_asset_path(output)} appears to write or upload data directly: {call_sites}. Comity"
                 " restricts only the table that the step returns, so any file written this way still"
                 " contains all columns. Move the call into a second `outgoing` asset that reads"
                 f" {get_asset_path(output)}. If the call does not send any of this data, add `{line}` to the"
@@ -140,15 +142,17 @@ class StepExports:
         if not self.is_closed:
             return
         writes = [
-            _format_call_site(write) for write in scan() if is_unread or write.call.startswith(_UPLOADS)
+            _format_call_site(write)
+            for write in scan()
+            if is_unread or write.call.startswith(_UPLOAD_CALL_PREFIXES)
         ]
-        places, line = self._find_unaccepted_writes(
+        call_sites, line = self._find_unaccepted_writes(
             output, [*writes, *([(manager, f"the IO manager {manager}")] if manager else ())]
         )
-        if places:
+        if call_sites:
             self._client.warn(
                 f"{get_asset_path(output)} is not declared as an export, but it appears to write or upload data"
-                f" elsewhere: {places}. All of its columns could be exposed that way. If the data goes to a"
+                f" elsewhere: {call_sites}. All of its columns could be exposed that way. If the data goes to a"
                 ' third party, add a policy entry for the asset with data_class = "outgoing". Otherwise,'
                 f" add `{line}` to the entry that covers it."
             )
@@ -173,17 +177,17 @@ class StepExports:
     ) -> tuple[str, str]:
         """The places of the calls that an asset's entry does not accept, and the line that would accept all."""
         accepted = self._get_local_settings(output.asset).own_writes
-        others = [(call, place) for call, place in writes if call not in accepted]
-        self._own_writes[output.asset] = places = [place for _, place in others]
-        if not places:
+        others = [(call, call_site) for call, call_site in writes if call not in accepted]
+        self._own_writes[output.asset] = call_sites = [call_site for _, call_site in others]
+        if not call_sites:
             return "", ""
         from comity.protocol.serialization.toml_values import quote_toml_string
 
         calls = ", ".join(map(quote_toml_string, dict.fromkeys((*accepted, *(call for call, _ in others)))))
-        return ", ".join(places[:NAMED_MAX]), f"own_writes = [{calls}]"
+        return ", ".join(call_sites[:ERROR_COLUMNS_MAX]), f"own_writes = [{calls}]"
 
     def require_uninspected_export_allowed(
-        self, output: PermittedOutput, answer: StepResponse, what: str
+        self, output: PermittedOutput, response: StepResponse, what: str
     ) -> None:
         """Check that an export with a list may have a result that Comity cannot see, as `what` describes it.
 
@@ -193,22 +197,22 @@ class StepExports:
         export, name = output.export, get_asset_path(output)
         if export is None:
             return
-        others = self._list_non_closed_inputs(answer)
+        others = self._list_non_closed_inputs(response)
         is_whole = export.is_whole and not output.obligations
-        if export.kind != "unplaced" and self._form.inputs and not others and is_whole:
+        if export.kind != "unplaced" and self._request.inputs and not others and is_whole:
             return
         self.report_columns(ReturnedColumns(output.asset, [], is_unseen=True))
         if export.kind == "unplaced":
             require_allowlist(output)
-        why = "its permit masks or withholds some of the data"
+        reason = "its permit masks or withholds some of the data"
         if others:
-            why = f"this one reads {', '.join(others[:NAMED_MAX])}"
-        elif not self._form.inputs:
-            why = "this one has no inputs"
+            reason = f"this one reads {', '.join(others[:ERROR_COLUMNS_MAX])}"
+        elif not self._request.inputs:
+            reason = "this one has no inputs"
         table = f"{split_asset_name(name)[-1]}_table"
         text = (
             f"{name} is an export, but {what}, so Comity cannot inspect the data that it sends. Such a step"
-            f" may read only closed exports, but {why}. Split it into two assets. The first, such as"
+            f" may read only closed exports, but {reason}. Split it into two assets. The first, such as"
             f' {table}, returns the table and has a policy entry with data_class = "outgoing" and a `keep`'
             f" allowlist. The second, {name}, reads only such tables and contains the upload code. To list"
             f" the columns, run `{export.review}`. If the asset does not export any data, set data_class ="
@@ -216,32 +220,34 @@ class StepExports:
         )
         raise build_unwritable_error("export_unseen", text, asset=output.asset)
 
-    def mark_export_uninspected(self, output: PermittedOutput, answer: StepResponse, what: str) -> None:
-        """As `require_sendable`. From now on nothing is taken out of the output, and its record has no columns."""
-        self.require_uninspected_export_allowed(output, answer, what)
-        self._unseen.add(output.asset)
+    def mark_export_uninspected(self, output: PermittedOutput, response: StepResponse, what: str) -> None:
+        """As `require_uninspected_export_allowed`. From now on nothing is taken out of the output, and its record has no columns."""
+        self.require_uninspected_export_allowed(output, response, what)
+        self._uninspected.add(output.asset)
         self.report_columns(ReturnedColumns(output.asset, [], is_unseen=True))
 
-    def _list_non_closed_inputs(self, answer: StepResponse) -> list[str]:
+    def _list_non_closed_inputs(self, response: StepResponse) -> list[str]:
         """The inputs that are no closed exports. A form names an own asset without its member."""
-        member = AssetName.from_id(answer.outputs[0].asset).member
-        names = {entry.asset for entry in self._form.inputs}
+        member = AssetName.from_id(response.outputs[0].asset).member
+        names = {entry.asset for entry in self._request.inputs}
         closed = {
-            *answer.closed_inputs,
-            *(AssetName.from_id(asset).to_relative_name(member) for asset in answer.closed_inputs),
+            *response.closed_inputs,
+            *(AssetName.from_id(asset).to_relative_name(member) for asset in response.closed_inputs),
         }
         return sorted(name for name in names if escape_asset_name(name) not in closed)
 
     # Notes for the review
 
     def report_columns(self, returned: ReturnedColumns) -> None:
-        self._notes[returned.asset] = replace(returned, own_writes=self._own_writes.get(returned.asset, []))
-        send_column_report(self._client, self._form, self._notes[returned.asset])
+        self._reported_columns[returned.asset] = replace(
+            returned, own_writes=self._own_writes.get(returned.asset, [])
+        )
+        send_column_report(self._client, self._request, self._reported_columns[returned.asset])
 
     def report_unread_columns(self, output: PermittedOutput, value: object) -> None:
         """Report the columns of an asset that nothing reads, because its store may not show them to Comity."""
         name = AssetName.from_id(output.asset).path
-        is_unread = any(form.has_reader is False and form.asset == name for form in self._form.outputs)
+        is_unread = any(spec.has_reader is False and spec.asset == name for spec in self._request.outputs)
         if is_unread and output.export is None and self.is_closed:
             # The value's own class may raise anything.
             with contextlib.suppress(Exception):
@@ -251,7 +257,7 @@ class StepExports:
         """After a step has stopped at an export without an allowlist, list the others that also need one."""
         unlisted = (output for output in outputs if output.has_allowlist and not output.columns)
         if names := sorted(
-            {get_asset_path(output) for output in unlisted if output.asset not in self._notes}
+            {get_asset_path(output) for output in unlisted if output.asset not in self._reported_columns}
         ):
             self._client.warn(
                 "The step stopped before Comity could inspect the columns of"
@@ -263,7 +269,7 @@ class StepExports:
     def report_blocking_personal_columns(self, causes: Iterable[CodedReason]) -> None:
         """Note the kept columns for which the step has stopped, so that the review asks about them."""
         for cause in (cause for cause in causes if cause.code == "personal_kept"):
-            if returned := self._notes.get(str(cause.parameters.get("asset"))):
+            if returned := self._reported_columns.get(str(cause.parameters.get("asset"))):
                 personal = filter_listed_columns(
                     returned.columns, resolve_obligation_columns(cause.parameters)
                 )
@@ -276,7 +282,7 @@ def _format_call_site(write: DirectWrite) -> tuple[str, str]:
 
 
 def report_table_columns(
-    output: PermittedOutput, value: object, describe: Callable[[object], object], note: ColumnReporter
+    output: PermittedOutput, value: object, describe: Callable[[object], object], report: ColumnReporter
 ) -> object:
     """Note the columns of a result, with the shapes that the node lacks. An engine notes those of a query.
 
@@ -296,9 +302,9 @@ def report_table_columns(
         return value
     undecided = output.find_columns_to_profile(names)
     if undecided:
-        readable, kept = tee_table(value)
-        table, value = table if readable is value else describe(readable), kept
-    note(ReturnedColumns(output.asset, names, compute_column_shapes(table, undecided) if undecided else []))
+        readable, replacement = tee_table(value)
+        table, value = table if readable is value else describe(readable), replacement
+    report(ReturnedColumns(output.asset, names, compute_column_shapes(table, undecided) if undecided else []))
     return value
 
 
@@ -315,16 +321,16 @@ def _list_column_names(table: object) -> list[str]:
     return names or []
 
 
-def build_audit_mode_export(answer: StepResponse, name: str) -> PermittedOutput | None:
+def build_audit_mode_export(response: StepResponse, name: str) -> PermittedOutput | None:
     """An output in audit mode that is an export or seems to be, as if all of it were permitted; None for others."""
-    for asset in answer.exports:
+    for asset in response.exports:
         if AssetName.from_id(asset).path == escape_asset_name(name):
             return PermittedOutput(asset, "", "execute", [], all_columns=True, export=ExportTerms("open"))
     return None
 
 
 def report_audit_mode_output(
-    client: NodeClient, form: StepRequest, answer: StepResponse, name: str, table: Callable[[], object]
+    client: NodeClient, request: StepRequest, response: StepResponse, name: str, table: Callable[[], object]
 ) -> None:
     """Tell the node which columns of an output in audit mode look personal, and note those of an export.
 
@@ -340,27 +346,29 @@ def report_audit_mode_output(
             RetryingClient(client, 0.0).report_contact_columns(
                 ContactColumns(escape_asset_name(name), columns)
             )
-        output = build_audit_mode_export(answer, name)
+        output = build_audit_mode_export(response, name)
         if output is not None and (names := _list_column_names(described)):
             shapes = [] if is_duckdb_relation(described) else compute_column_shapes(described)
-            send_audit_column_report(client, form, ReturnedColumns(output.asset, names, shapes))
+            send_audit_column_report(client, request, ReturnedColumns(output.asset, names, shapes))
 
 
-def send_audit_column_report(client: NodeClient, form: StepRequest, returned: ReturnedColumns) -> None:
-    """Call `send_note` and log the node's warnings. Outside audit mode, they arrive with the record instead."""
+def send_audit_column_report(client: NodeClient, request: StepRequest, returned: ReturnedColumns) -> None:
+    """Call `send_column_report` and log the node's warnings. Outside audit mode, they arrive with the record instead."""
     step_client = client if isinstance(client, RetryingClient) else RetryingClient(client, 0.0)
-    for text in send_column_report(client, form, returned):
+    for text in send_column_report(client, request, returned):
         step_client.warn(text)
 
 
-def send_column_report(client: NodeClient, form: StepRequest, returned: ReturnedColumns) -> list[str]:
+def send_column_report(client: NodeClient, request: StepRequest, returned: ReturnedColumns) -> list[str]:
     """Report an export's columns and their sources to the node, and return its warnings. Failures are ignored."""
     name = AssetName.from_id(returned.asset).path
-    outputs = (output for output in form.outputs if escape_asset_name(output.asset) in (name, returned.asset))
+    outputs = (
+        output for output in request.outputs if escape_asset_name(output.asset) in (name, returned.asset)
+    )
     output = next(outputs, None)
     if output is None:
         return []
-    inputs = sorted({entry.asset for entry in form.inputs})
+    inputs = sorted({entry.asset for entry in request.inputs})
     note = replace(
         returned,
         columns=[column for column in returned.columns if not looks_like_email(column)],

@@ -46,12 +46,12 @@ if TYPE_CHECKING:
     from comity.node.client import StepResponse
     from comity.steps.node_access.retrying_client import RetryingClient
 
-RANGES_AT_ONCE: Final = 3
+CONCURRENT_RANGES: Final = 3
 """Requests of one file that are open together, so that the link is busy during a round trip."""
-AHEAD_BYTES_MAX: Final = 16 * FILE_RANGE_BYTES
+PREFETCH_BYTES_MAX: Final = 16 * FILE_RANGE_BYTES
 """Bytes of small partitions that have come with others, and that the step has not read yet."""
-SEAL_SHARE: Final = 1.01
-SEAL_BYTES: Final = 8_192
+SEAL_OVERHEAD_FACTOR: Final = 1.01
+SEAL_OVERHEAD_BYTES: Final = 8_192
 """A sealed file is larger than its plaintext by less than this factor, and then so many bytes."""
 PROGRESS_EVERY_S: Final = 5.0
 _MB: Final = 1_000_000
@@ -60,10 +60,10 @@ T = TypeVar("T")
 
 
 class FetchingStep(Protocol):
-    """The part of a `Course` that a fetch needs."""
+    """The part of a `StepLifecycle` that a fetch needs."""
 
     client: RetryingClient
-    answer: StepResponse
+    response: StepResponse
     wait_max_s: float
 
     @property
@@ -80,15 +80,15 @@ class SharedInput:
         bytes_max: the largest file that is fetched.
     """
 
-    course: FetchingStep
+    lifecycle: FetchingStep
     name: str
     bytes_max: int
     partners: bool = True
-    _ahead: dict[str, tuple[int, bytes]] = field(default_factory=dict[str, tuple[int, bytes]])
+    _prefetched: dict[str, tuple[int, bytes]] = field(default_factory=dict[str, tuple[int, bytes]])
     """By partition: the size of its file, and the first range."""
-    _asked: set[str] = field(default_factory=set[str])
-    _fetched: int = 0
-    _told_at: float | None = None
+    _requested_partitions: set[str] = field(default_factory=set[str])
+    _fetched_bytes: int = 0
+    _progress_logged_at: float | None = None
 
     @property
     def _writer(self) -> str:
@@ -96,21 +96,21 @@ class SharedInput:
 
     @cached_property
     def _files(self) -> dict[str, PartnerFile]:
-        course = self.course
-        if not course.has_permit:
+        lifecycle = self.lifecycle
+        if not lifecycle.has_permit:
             text = (
                 f"{self.name} is fetched from the partner's node, which requires a permit. Read it in a step"
                 " that writes an asset and is not in audit mode."
             )
-            raise ReadRefused(text, [CodedReason("fetch_needs_permit", message=text)], course.answer)
+            raise ReadRefused(text, [CodedReason("fetch_needs_permit", message=text)], lifecycle.response)
         files = self._call_with_retries(
-            lambda: share_client.list_partner_files(course.client, course.answer.intent, self.name)
+            lambda: share_client.list_partner_files(lifecycle.client, lifecycle.response.intent, self.name)
         )
         return {file.partition: file for file in files}
 
     def prefetch(self, partition: str) -> None:
         """Fetch the first range of a partition, with the small partitions that follow it. Raises as `find`."""
-        if partition in self._ahead or partition not in self._files:
+        if partition in self._prefetched or partition not in self._files:
             return
         files = list(self._iter_prefetch_files(partition))
         if files[0].size > self.bytes_max:
@@ -123,51 +123,51 @@ class SharedInput:
             raise build_unwritable_error("table_too_large", text, bytes_max=self.bytes_max)
         sizes, data = self._call_with_retries(lambda: self._fetch_range([file.version for file in files], 0))
         for file, size in zip(files, sizes, strict=False):
-            if size > file.size * SEAL_SHARE + SEAL_BYTES:
+            if size > file.size * SEAL_OVERHEAD_FACTOR + SEAL_OVERHEAD_BYTES:
                 raise FileError(
                     f"{self._writer} is sending {size:,} bytes for a version that is recorded as"
                     f" {file.size:,} bytes."
                 )
-            self._ahead[file.partition], data = (size, bytes(data[:size])), data[size:]
-            self._asked.add(file.partition)
+            self._prefetched[file.partition], data = (size, bytes(data[:size])), data[size:]
+            self._requested_partitions.add(file.partition)
         self._report_progress(min(FILE_RANGE_BYTES, sum(sizes)))
 
     def _iter_prefetch_files(self, partition: str) -> Iterator[PartnerFile]:
         yield (first := self._files[partition])
-        if sum(len(data) for _, data in self._ahead.values()) > AHEAD_BYTES_MAX:
+        if sum(len(data) for _, data in self._prefetched.values()) > PREFETCH_BYTES_MAX:
             return
-        room, count = FILE_RANGE_BYTES - first.size, 1
+        remaining_bytes, count = FILE_RANGE_BYTES - first.size, 1
         for file in self._files.values():
-            if file.partition <= partition or file.partition in self._asked:
+            if file.partition <= partition or file.partition in self._requested_partitions:
                 continue
-            room, count = room - file.size, count + 1
-            if room < 0 or count > KEYS_MAX:
+            remaining_bytes, count = remaining_bytes - file.size, count + 1
+            if remaining_bytes < 0 or count > KEYS_MAX:
                 return
             yield file
 
     def read_current(self, partition: str) -> StoredVersion[FormattedFile]:
         """Raises: StepError: the writer gives no file. FileError, UnwritableError: it is too large, or malformed."""
         self.prefetch(partition)
-        words, file = describe_asset_partition(self.name, partition), self._files.get(partition)
+        label, file = describe_asset_partition(self.name, partition), self._files.get(partition)
         if file is None:
             raise FileMissingError(
-                f"{self._writer} had no valid version of {words} when this step was permitted."
+                f"{self._writer} had no valid version of {label} when this step was permitted."
             )
         data, where = (
-            self._download_file(file, *self._ahead.pop(partition)),
-            f"{words} (fetched from {self._writer})",
+            self._download_file(file, *self._prefetched.pop(partition)),
+            f"{label} (fetched from {self._writer})",
         )
-        form: FileFormat = "csv" if file.media_type == MEDIA_TYPES["csv"] else "parquet"
+        file_format: FileFormat = "csv" if file.media_type == MEDIA_TYPES["csv"] else "parquet"
         sealed = parse_sealed_file(Path(where), data.getvalue()) if file.sealed else None
         if sealed is not None:
-            return replace(FormattedFile(sealed, form).as_version(where, b""), fetched=True)
+            return replace(FormattedFile(sealed, file_format).as_version(where, b""), fetched=True)
         salt = b""
         if file.salted:
             end = data.seek(max(0, data.tell() - CONTENT_SALT_BYTES))
             salt = data.read()
             data.truncate(end)
         plain = InMemoryFile(Path(where), data.getvalue(), hashlib.sha256(data.getvalue()).hexdigest())
-        version = FormattedFile(apply_salt(plain, salt), form).as_version(where, b"")
+        version = FormattedFile(apply_salt(plain, salt), file_format).as_version(where, b"")
         return replace(version, sidecar=b"", fetched=True)
 
     def _download_file(self, file: PartnerFile, size: int, first: bytes) -> io.BytesIO:
@@ -175,18 +175,18 @@ class SharedInput:
         data.write(first)
         if data.tell() >= size:
             return data
-        with ThreadPoolExecutor(RANGES_AT_ONCE) as threads:
-            asked: deque[Future[tuple[tuple[int, ...], memoryview]]] = deque()
+        with ThreadPoolExecutor(CONCURRENT_RANGES) as threads:
+            pending: deque[Future[tuple[tuple[int, ...], memoryview]]] = deque()
 
             def fetch_next_range() -> memoryview:
-                following = range(data.tell(), size, FILE_RANGE_BYTES)[len(asked) : RANGES_AT_ONCE]
-                asked.extend(
+                following = range(data.tell(), size, FILE_RANGE_BYTES)[len(pending) : CONCURRENT_RANGES]
+                pending.extend(
                     threads.submit(self._fetch_range, [file.version], offset) for offset in following
                 )
                 try:
-                    sizes, part = asked.popleft().result()
+                    sizes, part = pending.popleft().result()
                 except NodeError:
-                    asked.clear()
+                    pending.clear()
                     raise
                 if sizes != (size,):
                     raise FileError(
@@ -199,14 +199,14 @@ class SharedInput:
         return data
 
     def _fetch_range(self, versions: list[str], offset: int) -> tuple[tuple[int, ...], memoryview]:
-        form, data = share_client.fetch_file_range(
-            self.course.client, FetchRangeRequest(self.course.answer.intent, versions, offset)
+        response, data = share_client.fetch_file_range(
+            self.lifecycle.client, FetchRangeRequest(self.lifecycle.response.intent, versions, offset)
         )
-        return form.sizes, data
+        return response.sizes, data
 
     def _call_with_retries(self, request: Callable[[], T]) -> T:
         """Repeat a request while the writer is absent, for `wait_max_s`, and after a lapsed permit is renewed."""
-        course, client, what = self.course, self.course.client, f"Cannot fetch {self.name}"
+        lifecycle, client, what = self.lifecycle, self.lifecycle.client, f"Cannot fetch {self.name}"
         deadline, renewals = None, 0
         while True:
             try:
@@ -216,7 +216,7 @@ class SharedInput:
             if failure.code == "permit_expired" and renewals < RENEWALS_MAX:
                 renewals += 1
                 client.pause(PAUSE_S)
-                course.renew_permit()
+                lifecycle.renew_permit()
                 continue
             if failure.code == VERSION_REPLACED:
                 raise self._build_retryable_error(
@@ -230,11 +230,11 @@ class SharedInput:
             if failure.code not in (WRITER_OFFLINE, TRANSFER_BROKEN):
                 raise translate_node_error(ReadRefused, what, failure) from failure
             if deadline is None:
-                deadline = client.clock() + course.wait_max_s
-                client.warn(f"Waiting up to {course.wait_max_s:g} s for {self.name}: {failure.message}")
+                deadline = client.clock() + lifecycle.wait_max_s
+                client.warn(f"Waiting up to {lifecycle.wait_max_s:g} s for {self.name}: {failure.message}")
             if client.clock() >= deadline:
-                code = TRANSFER_BROKEN if self._fetched else failure.code
-                after = f" (stopped after {self._fetched / _MB:,.0f} MB)" if self._fetched else ""
+                code = TRANSFER_BROKEN if self._fetched_bytes else failure.code
+                after = f" (stopped after {self._fetched_bytes / _MB:,.0f} MB)" if self._fetched_bytes else ""
                 text = (
                     f"{what}{after}: {as_sentence(failure.message)} Retry the step when both nodes are"
                     " online and connected."
@@ -245,12 +245,12 @@ class SharedInput:
     def _build_retryable_error(self, code: str, text: str) -> ReadRefused:
         """An error against which a retry may help, as against a store that is down."""
         cause = CodedReason(code, {"member": self._writer}, message=text)
-        return ReadRefused(text, [cause], self.course.answer, details={"outcome": "unavailable"})
+        return ReadRefused(text, [cause], self.lifecycle.response, details={"outcome": "unavailable"})
 
     def _report_progress(self, count: int) -> None:
-        client, self._fetched = self.course.client, self._fetched + count
-        if self._told_at is None:
-            self._told_at = client.clock()
-        if client.clock() - self._told_at >= PROGRESS_EVERY_S:
-            total, self._told_at = sum(file.size for file in self._files.values()), client.clock()
-            client.warn(f"Fetching {self.name}: {self._fetched / _MB:,.0f} of {total / _MB:,.0f} MB")
+        client, self._fetched_bytes = self.lifecycle.client, self._fetched_bytes + count
+        if self._progress_logged_at is None:
+            self._progress_logged_at = client.clock()
+        if client.clock() - self._progress_logged_at >= PROGRESS_EVERY_S:
+            total, self._progress_logged_at = sum(file.size for file in self._files.values()), client.clock()
+            client.warn(f"Fetching {self.name}: {self._fetched_bytes / _MB:,.0f} of {total / _MB:,.0f} MB")

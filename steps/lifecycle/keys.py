@@ -31,7 +31,7 @@ class Keyring:
 
     client: RetryingClient
     wait_max_s: float
-    renew: Callable[[], StepResponse]
+    renew_permit: Callable[[], StepResponse]
     keys: KeysByHeader = field(default_factory=KeysByHeader, repr=False)
 
     @cached_property
@@ -59,36 +59,38 @@ class Keyring:
         *,
         under: StepResponse | None = None,
         to_check: str = "",
-        own: bool = False,
+        for_intermediates: bool = False,
         same_bytes_in: str | None = None,
     ) -> KeysByHeader:
         """Ask the node for keys, and add them to `keys`. Returns the keys of this request.
 
         `under` is the decision that permits the read; its permit is renewed if it lapses during the wait for a writer.
-        `KeysForm` explains the other arguments.
+        `KeysRequest` explains the other arguments.
 
         Raises:
             StepError: a key is refused, or a writer has not answered in time.
         """
         client, what = self.client, f"Cannot get the key for {', '.join(assets) or 'intermediate op outputs'}"
         intent, permit = (under.intent, under.permit) if under is not None else ("", "")
-        form = KeysRequest(self.build_recipient(), intent, list(assets), to_check, own, permit, same_bytes_in)
+        request = KeysRequest(
+            self.build_recipient(), intent, list(assets), to_check, for_intermediates, permit, same_bytes_in
+        )
         deadline, renewals, reported_writers = client.clock() + self.wait_max_s, 0, ""
         while True:
             try:
-                answer = client.fetch_keys(form)
+                response = client.fetch_keys(request)
             except NodeError as exc:
                 may_renew = exc.code == "permit_expired" and renewals < RENEWALS_MAX
                 if not may_renew:
                     raise translate_node_error(ReadRefused, what, exc) from exc
                 renewals += 1
                 client.pause(PAUSE_S)
-                form = replace(form, permit=self.renew().permit)
+                request = replace(request, permit=self.renew_permit().permit)
                 continue
-            if not answer.waits_for:
+            if not response.waits_for:
                 break
-            writers, left_s = " and ".join(answer.waits_for), deadline - client.clock()
-            if left_s <= 0:
+            writers, remaining_s = " and ".join(response.waits_for), deadline - client.clock()
+            if remaining_s <= 0:
                 text = (
                     f"{what}: only {writers} can provide it, and there was no response within"
                     f" {self.wait_max_s:g} s."
@@ -96,13 +98,13 @@ class Keyring:
                 raise StepDeferred(text, [CodedReason("writer_offline", {"member": writers}, message=text)])
             if writers != reported_writers:
                 client.warn(
-                    f"Waiting up to {left_s:.0f} s for {writers} to provide the keys for the step's sealed"
+                    f"Waiting up to {remaining_s:.0f} s for {writers} to provide the keys for the step's sealed"
                     " inputs."
                 )
                 reported_writers = writers
-            client.pause(min(PAUSE_S, left_s))
+            client.pause(min(PAUSE_S, remaining_s))
         new_keys = {
-            heading: key for wrapped in answer.wrapped for heading, key in self.unwrap(wrapped).items()
+            header: key for wrapped in response.wrapped for header, key in self.unwrap(wrapped).items()
         }
         self.keys |= new_keys
         return new_keys

@@ -18,16 +18,16 @@ if TYPE_CHECKING:
 class OutputWriter(ABC):
     """Some partitions of one asset, on their way from a step's result to their records.
 
-    A step calls `hand_over`, `check` and `record`, in this order. They raise `UnwritableError` for data beyond the
+    A step calls `prepare_result`, `check` and `record`, in this order. They raise `UnwritableError` for data beyond the
     permit, `FileError` if the store refuses, and `StepError` if the node does.
 
     Attributes:
         value: the result of the step.
-        versions: from `hand_over` on, a version for each slot. It says what became of the slot, also after an error.
+        versions: from `prepare_result` on, a version for each slot. It says what became of the slot, also after an error.
     """
 
     def __init__(self, course: StepLifecycle, slots: Iterable[AssetPartition], value: object = None) -> None:
-        self.course, self.slots, self.value = course, list(slots), value
+        self.lifecycle, self.slots, self.value = course, list(slots), value
         self.versions: list[NewVersion] = []
 
     @property
@@ -37,18 +37,20 @@ class OutputWriter(ABC):
     @final
     def prepare_result(self) -> None:
         """Compare the result with the step's inputs, which may narrow the permit, and then apply the permit."""
-        course, name = self.course, self.slots[0].name
-        if name not in course.compared_ahead:
-            self.value = course.check_column_copies(name, self.value, self.get_comparable_tables)
-        course.compared_ahead.discard(name)
+        lifecycle, name = self.lifecycle, self.slots[0].name
+        if name not in lifecycle.precompared_outputs:
+            self.value = lifecycle.check_column_copies(name, self.value, self.get_comparable_tables)
+        lifecycle.precompared_outputs.discard(name)
         self.versions = [
-            NewVersion(slot, course.get_started_output(course.require_permitted_output(name, slot.partition)))
+            NewVersion(
+                slot, lifecycle.get_started_output(lifecycle.require_permitted_output(name, slot.partition))
+            )
             for slot in self.slots
         ]
         self.apply_permit()
 
     def get_comparable_tables(self, value: object) -> object:
-        """The tables to compare with the inputs, as `columns_computed` takes them. By default, the result itself."""
+        """The tables to compare with the inputs, as `iter_computed_columns` takes them. By default, the result itself."""
         return value
 
     @abstractmethod
@@ -86,7 +88,7 @@ class InPlaceOutputWriter(OutputWriter):
 
     @abstractmethod
     def measure_stored_partitions(self) -> Mapping[str, MeasuredVersion]:
-        """The content of each partition, after `require_within` has passed it with all older rows."""
+        """The content of each partition, after `require_within_permit` has passed it with all older rows."""
 
     def check(self) -> None:
         contents = self.measure_stored_partitions()
@@ -94,4 +96,4 @@ class InPlaceOutputWriter(OutputWriter):
             version.measured = contents[version.slot.partition]
 
     def record(self) -> None:
-        self.course.record_in_place(self.versions, self.restricted)
+        self.lifecycle.record_in_place(self.versions, self.restricted)

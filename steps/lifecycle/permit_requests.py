@@ -21,11 +21,11 @@ from comity.steps.lifecycle.errors import (
 from comity.steps.node_access.node_location import read_project_policies
 from comity.steps.node_access.retrying_client import RetryingClient
 
-PERMITTED: Final = ("execute", "restrict")
-UNDECIDED: Final = ("defer", "held")
-GOES_AHEAD: Final = (*PERMITTED, "ungoverned")
+PERMITTED_OUTCOMES: Final = ("execute", "restrict")
+UNDECIDED_OUTCOMES: Final = ("defer", "held")
+RUNNABLE_OUTCOMES: Final = (*PERMITTED_OUTCOMES, "ungoverned")
 """The outcomes under which the work is done."""
-INTENT_SHOWN: Final = 16
+INTENT_ID_CHARS: Final = 16
 """Characters of an intent's id that a sentence shows."""
 WAIT_MAX_S: Final = 3_600.0
 """Longest `wait_max_s`. A step that waits longer only blocks a worker: run it again later."""
@@ -48,9 +48,9 @@ def validate_wait_max(wait_max_s: float) -> None:
 
 def request_decision(
     client: RetryingClient,
-    form: StepRequest,
+    request: StepRequest,
     wait_max_s: float,
-    tell: Callable[[StepResponse, str, float], None],
+    on_waiting: Callable[[StepResponse, str, float], None],
     code: Path | None = None,
 ) -> StepResponse:
     """Submit an intent, wait at most `wait_max_s`, and return the last answer, even if it refuses or is undecided.
@@ -65,75 +65,80 @@ def request_decision(
     policies = read_project_policies(code) if code is not None else []
     deadline = client.clock() + wait_max_s
     # The first wait is short, so that people soon read what the work waits for.
-    answer = client.submit_step(replace(form, wait_s=min(form.wait_s, FIRST_WAIT_S), policies=policies))
-    warned = answer.warnings
-    for warning in warned:
+    response = client.submit_step(
+        replace(request, wait_s=min(request.wait_s, FIRST_WAIT_S), policies=policies)
+    )
+    initial_warnings = response.warnings
+    for warning in initial_warnings:
         client.warn(warning)
     pause_s, reported_needs = PAUSE_S_MIN, ""
-    while _can_waiting_help(answer):
-        left_s = deadline - client.clock()
-        has_time = left_s > 0
+    while _can_waiting_help(response):
+        remaining_s = deadline - client.clock()
+        has_time = remaining_s > 0
         if not has_time:
             break
-        needs = describe_pending_needs(answer)
+        needs = describe_pending_needs(response)
         if needs != reported_needs:
-            tell(answer, needs, left_s)
+            on_waiting(response, needs, remaining_s)
             reported_needs = needs
-        asked_at, wait_s = client.clock(), min(left_s, WAIT_SLICE_S)
-        answer = client.get_step(answer.intent, wait_s)
-        if answer.outcome not in UNDECIDED:
+        polled_at, wait_s = client.clock(), min(remaining_s, WAIT_SLICE_S)
+        response = client.get_step(response.intent, wait_s)
+        if response.outcome not in UNDECIDED_OUTCOMES:
             break
-        answered_at_once = client.clock() - asked_at < min(wait_s, PAUSE_S_MIN)
-        if answered_at_once:
+        returned_immediately = client.clock() - polled_at < min(wait_s, PAUSE_S_MIN)
+        if returned_immediately:
             client.pause(min(pause_s, max(0.0, deadline - client.clock())))
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
-    for warning in (warning for warning in answer.warnings if warning not in warned):
+    for warning in (warning for warning in response.warnings if warning not in initial_warnings):
         client.warn(warning)
-    return answer
+    return response
 
 
-def request_new_permit(client: RetryingClient, form: StepRequest, wait_max_s: float) -> StepResponse:
+def request_new_permit(client: RetryingClient, request: StepRequest, wait_max_s: float) -> StepResponse:
     """A permit for a step whose inputs have newer versions than its last one names. Raises: StepError: it gets none."""
-    began = client.clock()
+    started_at = client.clock()
 
-    def warn_waiting(_: StepResponse, needs: str, left_s: float) -> None:
-        client.warn(f"Step {form.step} is waiting up to {left_s:.0f} s for {needs}.")
+    def warn_waiting(_: StepResponse, needs: str, remaining_s: float) -> None:
+        client.warn(f"Step {request.step} is waiting up to {remaining_s:.0f} s for {needs}.")
 
     try:
-        answer = request_decision(client, form, wait_max_s, warn_waiting)
+        response = request_decision(client, request, wait_max_s, warn_waiting)
     except NodeError as exc:
-        raise build_submission_error(form.step, exc) from exc
-    if answer.outcome not in PERMITTED:
+        raise build_submission_error(request.step, exc) from exc
+    if response.outcome not in PERMITTED_OUTCOMES:
         raise build_not_permitted_error(
-            form.step, answer, client.clock() - began, "Run the step again once that requirement is met."
+            request.step,
+            response,
+            client.clock() - started_at,
+            "Run the step again once that requirement is met.",
         )
-    return answer
+    return response
 
 
-def _can_waiting_help(answer: StepResponse) -> bool:
-    if answer.outcome == "held":
+def _can_waiting_help(response: StepResponse) -> bool:
+    if response.outcome == "held":
         return True
-    if answer.outcome != "defer":
+    if response.outcome != "defer":
         return False
     # In a coalition of one, no evidence becomes fresh by waiting.
-    is_only_member = len(answer.votes) == 1
+    is_only_member = len(response.votes) == 1
     lasting_needs = (_NEEDS_PREVIEW, "fresh") if is_only_member else (_NEEDS_PREVIEW,)
-    return all(need.code not in lasting_needs for need in answer.needs)
+    return all(need.code not in lasting_needs for need in response.needs)
 
 
-def describe_pending_needs(answer: StepResponse) -> str:
+def describe_pending_needs(response: StepResponse) -> str:
     """The needs of an undecided step, in words."""
-    if answer.outcome == "held":
-        silent = sorted(member for member, vote in answer.votes.items() if vote == "silent")
+    if response.outcome == "held":
+        silent = sorted(member for member, vote in response.votes.items() if vote == "silent")
         return "a quorum of members to become reachable" + (
             f" (no response from {', '.join(silent)})" if silent else ""
         )
-    return format_reasons(answer.waiting_reasons) if answer.waiting_reasons else "the members' votes"
+    return format_reasons(response.waiting_reasons) if response.waiting_reasons else "the members' votes"
 
 
-def format_reasons(terms: Sequence[CodedReason]) -> str:
+def format_reasons(reasons: Sequence[CodedReason]) -> str:
     """Causes or needs in words, joined into one sentence."""
-    return "; ".join(term.describe().removesuffix(".") for term in terms) or "no reason given"
+    return "; ".join(reason.describe().removesuffix(".") for reason in reasons) or "no reason given"
 
 
 def build_submission_error(step: str, error: NodeError) -> StepError:
@@ -146,29 +151,29 @@ def build_submission_error(step: str, error: NodeError) -> StepError:
     return translate_node_error(StepRefused, what, error)
 
 
-def build_not_permitted_error(step: str, answer: StepResponse, waited_s: float, advice: str) -> StepError:
+def build_not_permitted_error(step: str, response: StepResponse, waited_s: float, advice: str) -> StepError:
     """The error of a step that was refused, or is still deferred. `advice` says how to run a deferred step again."""
-    intent = answer.intent[:INTENT_SHOWN]
-    if answer.outcome == "refuse":
-        text = f"Step {step} was refused: {format_reasons(answer.causes)}" + (
+    intent = response.intent[:INTENT_ID_CHARS]
+    if response.outcome == "refuse":
+        text = f"Step {step} was refused: {format_reasons(response.causes)}" + (
             f" (intent {intent})." if intent else "."
         )
-        return StepRefused(text, answer.causes, answer, is_local=False)
+        return StepRefused(text, response.causes, response, is_local=False)
     text = (
-        f"Step {step} is still deferred after {waited_s:.0f} s. It is waiting for {describe_pending_needs(answer)}"
+        f"Step {step} is still deferred after {waited_s:.0f} s. It is waiting for {describe_pending_needs(response)}"
         f" (intent {intent}). {advice}"
     )
-    if any(need.code in ("tier", "fresh") for need in answer.needs):
+    if any(need.code in ("tier", "fresh") for need in response.needs):
         text += f" To see how its evidence was evaluated, run `comity why {intent}`."
-    return StepDeferred(text, answer.causes, answer, is_local=False)
+    return StepDeferred(text, response.causes, response, is_local=False)
 
 
-def report_refusal(client: NodeClient, form: RefusalRequest) -> Sequence[str]:
+def report_refusal(client: NodeClient, request: RefusalRequest) -> Sequence[str]:
     """Tell the node what this process has refused or could not finish, for `comity why`.
 
     Returns a sentence for each of the form's inputs from which something was withheld.
     """
     # An earlier release of the node does not know this request.
     with contextlib.suppress(NodeError):
-        return client.report_refusal(form).withheld
+        return client.report_refusal(request).withheld
     return ()

@@ -12,7 +12,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import SealedFileHeader
 from comity.steps.lifecycle.errors import ReadRefused, build_node_unavailable_error, translate_node_error
 from comity.steps.storage.input_asset import InputAsset, InputRejectedError, find_accepted_version
-from comity.steps.storage.interfaces import NO_KEY, StoredVersion, describe_asset_partition
+from comity.steps.storage.interfaces import KEY_UNAVAILABLE_MESSAGE, StoredVersion, describe_asset_partition
 from comity.steps.storage.samples_and_previews import IN_PLACE, get_output_folder
 
 C = TypeVar("C")
@@ -42,7 +42,7 @@ def read_verified_version(
     """
 
     def verify_with_node(version: StoredVersion[C]) -> ReadResponse:
-        form = ReadRequest(
+        request = ReadRequest(
             intent=answer.intent if answer is not None else "",
             asset=asset.name,
             digest=version.digest,
@@ -55,7 +55,7 @@ def read_verified_version(
         )
         what = f"Cannot verify {describe_asset_partition(asset.name, partition)}"
         try:
-            return client().verify_input(form)
+            return client().verify_input(request)
         except NodeError as exc:
             raise translate_node_error(ReadRefused, what, exc) from exc
         except ConfigError as exc:
@@ -72,7 +72,7 @@ def read_verified_version(
         raise ReadRefused(str(exc), exc.causes, answer, details=details) from exc
 
 
-def decrypt_version(version: StoredVersion[C], key_of: KeyLookup | None = None) -> StoredVersion[C]:
+def decrypt_version(version: StoredVersion[C], get_key: KeyLookup | None = None) -> StoredVersion[C]:
     """An admitted version, ready to be parsed. A sealed one is decrypted, and compared with the admitted digest.
 
     Raises:
@@ -81,13 +81,13 @@ def decrypt_version(version: StoredVersion[C], key_of: KeyLookup | None = None) 
     """
     if version.sealed is None:
         return version
-    heading, open_with = version.sealed
-    key = key_of(heading) if key_of is not None else None
+    header, decrypt = version.sealed
+    key = get_key(header) if get_key is not None else None
     if key is None:
-        why = (
+        reason = (
             "is sealed, and none of this step's keys can decrypt it. Either the file was modified, or none"
             " of the step's permitted outputs reads it."
         )
-        text = f"{version.where} {NO_KEY if key_of is None else why}"
-        raise ReadRefused(text, [CodedReason("input_sealed", {"asset": heading.asset}, message=text)])
-    return replace(version, content=open_with(key), sealed=None)
+        text = f"{version.where} {KEY_UNAVAILABLE_MESSAGE if get_key is None else reason}"
+        raise ReadRefused(text, [CodedReason("input_sealed", {"asset": header.asset}, message=text)])
+    return replace(version, content=decrypt(key), sealed=None)

@@ -8,12 +8,12 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
+from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
 from comity.protocol.errors import ComityError
-from comity.steps.lifecycle.errors import APPENDED
+from comity.steps.lifecycle.errors import APPENDED_ROWS_NOTE
 from comity.steps.lifecycle.output import InPlaceOutputWriter
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
-from comity.steps.storage.interfaces import LAKE_TABLE, MeasuredVersion, mark_older_rows
+from comity.steps.storage.interfaces import LAKE_TABLE_MEDIA_TYPE, MeasuredVersion, mark_older_rows
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
@@ -23,18 +23,18 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def mark_errors_after_append(course: StepLifecycle) -> Generator[None]:
+def mark_errors_after_append(lifecycle: StepLifecycle) -> Generator[None]:
     """Note on an error that the step has appended rows, so that nobody retries it."""
     try:
         yield
     except ComityError as exc:
-        if course.has_appended and APPENDED not in getattr(exc, "__notes__", ()):
-            exc.add_note(APPENDED)
+        if lifecycle.has_appended and APPENDED_ROWS_NOTE not in getattr(exc, "__notes__", ()):
+            exc.add_note(APPENDED_ROWS_NOTE)
         raise
 
 
 class SavedOutput(InPlaceOutputWriter):
-    """The step has the project save `value` between `hand_over` and `check`. The store may add it to older rows.
+    """The step has the project save `value` between `prepare_result` and `check`. The store may add it to older rows.
 
     Attributes:
         held: the output under its permit. `apply` sets it.
@@ -43,17 +43,17 @@ class SavedOutput(InPlaceOutputWriter):
         appends: whether the store is told to add the value to its older rows.
     """
 
-    held: OutputUnderPermit
-    given: ValueSummary | None = None
+    under_permit: OutputUnderPermit
+    value_summary: ValueSummary | None = None
     subjects: Mapping[str, SubjectSet] = {}
     appends = False
     _sent: Mapping[str, UploadedTable] = {}
 
     @abstractmethod
-    def measure_partition(self, held: OutputUnderPermit) -> MeasuredVersion:
+    def measure_partition(self, under_permit: OutputUnderPermit) -> MeasuredVersion:
         """The content of one partition as the store holds it now, checked against the permit."""
 
-    def upload_shared_files(self, table_of: Callable[[str], object]) -> None:
+    def upload_shared_files(self, get_table: Callable[[str], object]) -> None:
         """Give the node the file of each shared partition, before the store gets the value. Call it last in `apply`.
 
         Args:
@@ -67,12 +67,12 @@ class SavedOutput(InPlaceOutputWriter):
             return
         from comity.steps.lifecycle import sharing
 
-        restricted = self.given.restricted if self.given is not None else None
+        restricted = self.value_summary.restricted if self.value_summary is not None else None
         withheld = restricted.columns_withheld if restricted is not None else ()
         self._sent = sent = dict[str, sharing.UploadedTable]()
         try:
             for version in shared:
-                value = table_of(version.slot.partition)
+                value = get_table(version.slot.partition)
                 if value is not None and (
                     table := sharing.upload_shared_table(version.output, value, withheld)
                 ):
@@ -80,25 +80,25 @@ class SavedOutput(InPlaceOutputWriter):
         except sharing.UploadRejectedError:
             raise
         except UnwritableError as exc:
-            self.course.client.warn(f"{shared[0].slot.name} will not be available to partners: {exc}")
+            self.lifecycle.client.warn(f"{shared[0].slot.name} will not be available to partners: {exc}")
 
     def may_have_older_rows(self) -> bool:
         """Whether the table may have rows of earlier runs, if no numbers of rows can be compared."""
         return True
 
     def check(self) -> None:
-        self.course.has_appended |= self.appends
-        with mark_errors_after_append(self.course):
+        self.lifecycle.has_appended |= self.appends
+        with mark_errors_after_append(self.lifecycle):
             super().check()
 
     def record(self) -> None:
-        with mark_errors_after_append(self.course):
+        with mark_errors_after_append(self.lifecycle):
             super().record()
 
     def measure_stored_partitions(self) -> dict[str, MeasuredVersion]:
-        self.restricted = self.given.restricted if self.given is not None else None
+        self.restricted = self.value_summary.restricted if self.value_summary is not None else None
         contents = {
-            output.partition: self.measure_partition(replace(self.held, permitted=output))
+            output.partition: self.measure_partition(replace(self.under_permit, permitted=output))
             for output in self.permitted
         }
         rows = sum(content.rows for content in contents.values())
@@ -110,7 +110,7 @@ class SavedOutput(InPlaceOutputWriter):
     def _with_subjects_and_shared_file(self, partition: str, content: MeasuredVersion) -> MeasuredVersion:
         """Add the subjects to a content, and the file for partners if that is the whole stored table."""
         content, sent = replace(content, subjects=self.subjects.get(partition)), self._sent.get(partition)
-        may_have_older_rows = content.media_type.endswith(OLDER_ROWS) or (
+        may_have_older_rows = content.media_type.endswith(OLDER_ROWS_SUFFIX) or (
             not content.media_type and self.may_have_older_rows()
         )
         if sent is None or not sent.is_entire_stored_table(content, may_have_older_rows=may_have_older_rows):
@@ -121,16 +121,16 @@ class SavedOutput(InPlaceOutputWriter):
         """Mark in `content` whether the store has kept rows of earlier runs. A lake's files show that already.
 
         `rows` is the number of stored rows in all partitions of this output.
-        A single counted partition has older rows if the store has more rows than it got. Otherwise `may_add` decides.
+        A single counted partition has older rows if the store has more rows than it got. Otherwise `may_have_older_rows` decides.
         """
-        saved_table = self.given
-        if content.media_type.startswith(LAKE_TABLE):
+        saved_table = self.value_summary
+        if content.media_type.startswith(LAKE_TABLE_MEDIA_TYPE):
             return content
         if saved_table is None:
-            return mark_older_rows(content, kept=self.may_have_older_rows())
+            return mark_older_rows(content, has_older_rows=self.may_have_older_rows())
         content = replace(
             content, older_columns=saved_table.list_columns_with_older_data(content.columns, rows)
         )
         can_compare_counts = saved_table.is_counted and content.rows and len(self.slots) == 1
         has_older_rows = rows > saved_table.rows if can_compare_counts else self.may_have_older_rows()
-        return mark_older_rows(content, kept=has_older_rows)
+        return mark_older_rows(content, has_older_rows=has_older_rows)

@@ -28,8 +28,8 @@ _ADVICE: Final = (
 
 
 def build_second_intent_request(
-    form: StepRequest,
-    answer: StepResponse,
+    request: StepRequest,
+    response: StepResponse,
     unrecorded: Collection[AssetPartitionKey],
     recorded: Collection[AssetPartitionKey],
     copies: list[ColumnCopy],
@@ -41,61 +41,65 @@ def build_second_intent_request(
     """
     slots = {*unrecorded, *(slot.strip_member() for slot in unrecorded)}
     outputs = [
-        output for output in form.outputs if (escape_asset_name(output.asset), output.partition) in slots
+        output for output in request.outputs if (escape_asset_name(output.asset), output.partition) in slots
     ]
     parents = {escape_asset_name(name) for output in outputs for name in output.reads or ()}
     recorded_slots = (slot.strip_member() for slot in sorted(recorded))
     inputs = [InputSpec(name, partition) for name, partition in recorded_slots if name in parents]
     if inputs:
         # An output without `reads` reads all inputs, and must not get the added inputs too.
-        first_inputs = sorted({input_form.asset for input_form in form.inputs})
+        first_inputs = sorted({input_spec.asset for input_spec in request.inputs})
         outputs = [
             replace(output, reads=first_inputs) if output.reads is None else output for output in outputs
         ]
-    form = replace(form, outputs=outputs, inputs=[*form.inputs, *inputs], goes_on=[])
-    return replace(form, follows=answer.intent, column_copies=copies)
+    request = replace(request, outputs=outputs, inputs=[*request.inputs, *inputs], goes_on=[])
+    return replace(request, follows=response.intent, column_copies=copies)
 
 
 def request_second_permit(
     client: RetryingClient,
-    form: StepRequest,
-    first: StepResponse,
+    request: StepRequest,
+    first_response: StepResponse,
     unrecorded: Mapping[AssetPartitionKey, PermittedOutput],
     wait_max_s: float,
 ) -> StepResponse:
     """Get a second permit for the `unrecorded` outputs, after the step has found undeclared copies of classed columns.
 
-    The work began under the first permit. So the second must keep its outputs, folder (`kept_in`) and execution mode
+    The work began under the first permit. So the second must keep its outputs, folder (`get_output_folder`) and execution mode
     (`way`), allow no further column, and drop no obligation.
 
     Raises:
         StepError: there is no such permit. The error names the copies.
     """
-    causes, asked_at = build_column_copy_causes(form.column_copies), client.clock()
-    step = f"{form.step} (in which {permit_requests.format_reasons(causes)})"
+    causes, requested_at = build_column_copy_causes(request.column_copies), client.clock()
+    step = f"{request.step} (in which {permit_requests.format_reasons(causes)})"
 
-    def warn_waiting(answer: StepResponse, needs: str, left_s: float) -> None:
+    def warn_waiting(response: StepResponse, needs: str, remaining_s: float) -> None:
         client.warn(
-            f"Step {step} is waiting up to {left_s:.0f} s for {needs} (intent"
-            f" {answer.intent[: permit_requests.INTENT_SHOWN]})."
+            f"Step {step} is waiting up to {remaining_s:.0f} s for {needs} (intent"
+            f" {response.intent[: permit_requests.INTENT_ID_CHARS]})."
         )
 
     try:
-        answer = permit_requests.request_decision(client, form, wait_max_s, warn_waiting)
+        response = permit_requests.request_decision(client, request, wait_max_s, warn_waiting)
     except NodeError as exc:
         raise permit_requests.build_submission_error(step, exc) from exc
-    if answer.outcome not in permit_requests.GOES_AHEAD:
-        error = permit_requests.build_not_permitted_error(step, answer, client.clock() - asked_at, _ADVICE)
+    if response.outcome not in permit_requests.RUNNABLE_OUTCOMES:
+        error = permit_requests.build_not_permitted_error(
+            step, response, client.clock() - requested_at, _ADVICE
+        )
         error.causes += causes
         raise error
-    permitted = {get_output_slot(output): output for output in answer.outputs}
-    exclusions = [cause for output in answer.left_out for cause in output.causes]
+    permitted = {get_output_slot(output): output for output in response.outputs}
+    exclusions = [cause for output in response.left_out for cause in output.causes]
     if exclusions:
         text = f"Step {step} was refused: {permit_requests.format_reasons(exclusions)}."
-        raise WriteRefused(text, [*exclusions, *causes], answer)
+        raise WriteRefused(text, [*exclusions, *causes], response)
     has_same_outputs = permitted.keys() == unrecorded.keys()
     is_same_work = (
-        has_same_outputs and get_output_folder(answer) == get_output_folder(first) and answer.way == first.way
+        has_same_outputs
+        and get_output_folder(response) == get_output_folder(first_response)
+        and response.way == first_response.way
     )
     if not is_same_work or any(
         _is_less_restrictive(permitted[slot], before) for slot, before in unrecorded.items()
@@ -104,8 +108,8 @@ def request_second_permit(
             f"Step {step} received a second permit that is incompatible with its first one. Declare the"
             " sources of these columns, and run the step again."
         )
-        raise WriteRefused(text, causes, answer)
-    return answer
+        raise WriteRefused(text, causes, response)
+    return response
 
 
 def _is_less_restrictive(output: PermittedOutput, before: PermittedOutput) -> bool:
@@ -134,11 +138,11 @@ def _split_obligations(output: PermittedOutput) -> set[tuple[object, ...]]:
     from comity.steps.engines.lost_classes import split_column_keys
 
     obligations = set[tuple[object, ...]]()
-    for term in output.obligations:
-        target_parameters = ("columns", CLASS_KEYS) if term.code in VALUE_OBLIGATIONS else ()
-        settings = sorted(pair for pair in term.parameters.items() if pair[0] not in target_parameters)
-        targets = resolve_obligation_columns(term.parameters) or split_column_keys(
-            str(term.parameters.get(CLASS_KEYS, "")).partition(" ")[0]
+    for obligation in output.obligations:
+        target_parameters = ("columns", CLASS_KEYS) if obligation.code in VALUE_OBLIGATIONS else ()
+        settings = sorted(pair for pair in obligation.parameters.items() if pair[0] not in target_parameters)
+        targets = resolve_obligation_columns(obligation.parameters) or split_column_keys(
+            str(obligation.parameters.get(CLASS_KEYS, "")).partition(" ")[0]
         )
-        obligations.update((term.code, target, *settings) for target in targets or [""])
+        obligations.update((obligation.code, target, *settings) for target in targets or [""])
     return obligations

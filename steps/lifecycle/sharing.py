@@ -39,18 +39,18 @@ class _ChunkedUploader:
     closed = False
 
     def __init__(self, output: StartedOutput, *, hashes: bool) -> None:
-        self._output, self._waiting, self._sent = output, bytearray(), 0
-        self._hash, self._hashes = hashlib.sha256(), hashes
-        self._is_kept = True
+        self._output, self._buffer, self._sent = output, bytearray(), 0
+        self._hash, self._should_hash = hashlib.sha256(), hashes
+        self._is_share_active = True
 
     def write(self, data: bytes) -> int:
-        self._waiting += data
-        while len(self._waiting) > FILE_RANGE_BYTES:
+        self._buffer += data
+        while len(self._buffer) > FILE_RANGE_BYTES:
             self._send_chunk(FILE_RANGE_BYTES)
         return len(data)
 
     def tell(self) -> int:
-        return self._sent + len(self._waiting)
+        return self._sent + len(self._buffer)
 
     def flush(self) -> None:
         """Do nothing: only `finish` knows the last part."""
@@ -60,20 +60,20 @@ class _ChunkedUploader:
 
     def finish(self, stored: MeasuredVersion | None) -> tuple[str, int] | None:
         """Send the last part. Returns the file's digest and size; None if the share was stopped meanwhile."""
-        whole = self._hash.copy()
-        whole.update(self._waiting)
-        digest = stored.digest if stored is not None else whole.hexdigest()
-        self._send_chunk(len(self._waiting), digest=digest, salted=int(stored is not None and stored.salted))
-        return (digest, self._sent) if self._is_kept else None
+        total_hash = self._hash.copy()
+        total_hash.update(self._buffer)
+        digest = stored.digest if stored is not None else total_hash.hexdigest()
+        self._send_chunk(len(self._buffer), digest=digest, salted=int(stored is not None and stored.salted))
+        return (digest, self._sent) if self._is_share_active else None
 
     def _send_chunk(self, length: int, **last: str | int) -> None:
-        part, output = bytes(memoryview(self._waiting)[:length]), self._output
-        del self._waiting[:length]
-        if self._hashes:
+        part, output = bytes(memoryview(self._buffer)[:length]), self._output
+        del self._buffer[:length]
+        if self._should_hash:
             self._hash.update(part)
-        if self._is_kept:
-            place = {"start": output.start.start, "partition": output.permitted.partition}
-            self._is_kept = upload_file_part(output.client, part, **place, offset=self._sent, **last)
+        if self._is_share_active:
+            target = {"start": output.start.start, "partition": output.permitted.partition}
+            self._is_share_active = upload_file_part(output.client, part, **target, offset=self._sent, **last)
         self._sent += length
 
 
@@ -110,7 +110,7 @@ def upload_shared_table(output: StartedOutput, value: Any, withheld: Sequence[st
     """Send the permitted table that a project's store gets, without the empty columns that stand for withheld ones.
 
     Raises:
-        UnwritableError: as `send_file`; or the value is no table.
+        UnwritableError: as `upload_shared_file`; or the value is no table.
     """
     from comity.steps.enforcement.checking import require_within_permit, wrap_arrow_table
     from comity.steps.enforcement.frame_labels import require_permitted_labels

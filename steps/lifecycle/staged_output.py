@@ -16,7 +16,7 @@ from comity.steps.lifecycle.errors import WriteRefused, translate_node_error
 from comity.steps.lifecycle.output import OutputWriter
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
-from comity.steps.storage.declared_columns import NOTHING, DeclaredColumns
+from comity.steps.storage.declared_columns import NO_DECLARED_COLUMNS, DeclaredColumns
 from comity.steps.storage.input_asset import recover_interrupted_writes
 from comity.steps.storage.interfaces import AssetPartition, iter_write_batches
 from comity.steps.storage.samples_and_previews import IN_PLACE, get_output_folder, sample_rows
@@ -35,21 +35,21 @@ class StagedOutput(OutputWriter):
         must_fit: whether a written table is checked whole, also if only a sample of it is kept.
     """
 
-    to_apply: PermittedOutput | None = None
+    remaining_permit: PermittedOutput | None = None
     kind = ""
-    must_fit = False
+    checks_whole_table = False
 
     def __init__(
         self,
         course: StepLifecycle,
         store: Store,
         tables: Mapping[AssetPartition, object],
-        declared: Callable[[AssetPartition], DeclaredColumns] = lambda _: NOTHING,
+        declared: Callable[[AssetPartition], DeclaredColumns] = lambda _: NO_DECLARED_COLUMNS,
     ) -> None:
         super().__init__(course, tables, dict(tables))
-        self._store, self._declared, self._folder = store, declared, get_output_folder(course.answer)
+        self._store, self._declared, self._folder = store, declared, get_output_folder(course.response)
         self._storage = store.get_storage(self._folder)
-        self._portions: Iterator[Sequence[NewVersion]] = iter(())
+        self._batches: Iterator[Sequence[NewVersion]] = iter(())
         self._staged: Sequence[NewVersion] = ()
         self._has_lazy_table = False
 
@@ -57,25 +57,25 @@ class StagedOutput(OutputWriter):
         return self._store.resolve_written_tables(value)
 
     def apply_permit(self) -> None:
-        _finish_earlier_writes(self.course, self._store, self.slots)
+        _finish_earlier_writes(self.lifecycle, self._store, self.slots)
         tables = cast("dict[AssetPartition, object]", self.value)
         prepared = (self.prepare(version, tables.pop(version.slot)) for version in self.versions)
-        self._portions = iter(iter_write_batches(prepared, lambda version: version.prepared))
+        self._batches = iter(iter_write_batches(prepared, lambda version: version.prepared))
         self._stage_next_batch()
 
     def prepare(self, version: NewVersion, table: object) -> NewVersion:
         """Give a version the permitted part of its table, in the form that the store keeps. Nothing is written.
 
         If the work wrote a table that exceeds the permit, the store restricts it, or sets `beyond` to have it refused.
-        A sampled run restricts a sample instead. With `must_fit`, the whole written table has to pass first.
+        A sampled run restricts a sample instead. With `checks_whole_table`, the whole written table has to pass first.
         """
-        permitted = self.to_apply or version.permitted
+        permitted = self.remaining_permit or version.permitted
         version.declared = self._declared(version.slot)
-        is_written, is_sample = self._store.is_written_table(table), self.course.answer.way == "sampled"
-        if is_written and (self.must_fit or not is_sample):
+        is_written, is_sample = self._store.is_written_table(table), self.lifecycle.response.way == "sampled"
+        if is_written and (self.checks_whole_table or not is_sample):
             version.prepared = self._storage.import_written_table(table, permitted)
             version.restricted = version.prepared.restricted
-            needs_sampling = is_sample and version.prepared.beyond is None
+            needs_sampling = is_sample and version.prepared.permit_violation is None
             if not needs_sampling:
                 return version
         from comity.steps.enforcement.restriction import restrict_table
@@ -88,15 +88,15 @@ class StagedOutput(OutputWriter):
         if is_sample:
             table = sample_rows(self._store.read_written_table(table) if is_written else table)
         version.restricted = restrict_table(table, permitted)
-        kept = version.restricted.table
-        if is_pandas_frame and getattr(kept, "num_rows", None) == 0:
-            kept = cast_null_columns_to_string(kept, version.declared.types)
-        version.prepared = self._storage.prepare(with_table_kind(kept, kind))
+        permitted_table = version.restricted.table
+        if is_pandas_frame and getattr(permitted_table, "num_rows", None) == 0:
+            permitted_table = cast_null_columns_to_string(permitted_table, version.declared.types)
+        version.prepared = self._storage.prepare(with_table_kind(permitted_table, kind))
         return version
 
     def _stage_next_batch(self) -> bool:
         self.close()
-        self._staged = next(self._portions, ())
+        self._staged = next(self._batches, ())
         if self._staged:
             versions.stage_versions(self._storage, self._staged)
         return bool(self._staged)
@@ -110,11 +110,11 @@ class StagedOutput(OutputWriter):
         versions.verify_staged_versions(self._storage, self._staged)
         try:
             for version in self._staged:
-                self.course.require_committable(version.slot)
+                self.lifecycle.require_committable(version.slot)
             # Tables that are not lazy were all computed before the first one was staged.
             code_may_have_run = self._has_lazy_table or self._staged[0] is self.versions[0]
             if code_may_have_run:
-                self.course.require_code_unchanged()
+                self.lifecycle.require_code_unchanged()
         except UnwritableError as exc:
             for version in self._staged:
                 version.problem = version.problem or exc
@@ -137,37 +137,37 @@ class StagedOutput(OutputWriter):
         except sharing.UploadRejectedError as exc:
             version.problem = exc
         except UnwritableError as exc:
-            self.course.client.warn(f"Partners will not be able to fetch {version.slot.describe()}: {exc}")
+            self.lifecycle.client.warn(f"Partners will not be able to fetch {version.slot.describe()}: {exc}")
         else:
             version.measured = replace(stored, shared=shared)
 
     def record(self) -> None:
         """Record and promote the versions, and give partners their copies. Later portions are checked here."""
         versions.record_and_commit(
-            self._storage, self._staged, self.course.compute_elapsed_ms(), self._on_committed
+            self._storage, self._staged, self.lifecycle.compute_elapsed_ms(), self._on_committed
         )
         while self._stage_next_batch():
             self.check()
             versions.record_and_commit(
-                self._storage, self._staged, self.course.compute_elapsed_ms(), self._on_committed
+                self._storage, self._staged, self.lifecycle.compute_elapsed_ms(), self._on_committed
             )
 
     def _on_committed(self, version: NewVersion) -> None:
-        self.course.on_version_recorded(version)
+        self.lifecycle.on_version_recorded(version)
         member = AssetName.from_id(version.permitted.asset).member
         copies = self._store.get_partner_copies(member, version.slot) if self._folder == IN_PLACE else None
         if copies is not None:
             from comity.protocol.exchange.sidecar import replace_sidecar_salt
 
-            is_whole = version.prepared.parts is None and not version.output.sealed
+            is_whole = version.prepared.stream_writer is None and not version.output.sealing_keys
             data = version.prepared.data if is_whole else None
             sidecar = replace_sidecar_salt(version.sidecar, version.prepared.unsealed_salt)
-            version.copied = copies.write_copies(self.course.client, version.actuation, data, sidecar)
+            version.copied = copies.write_copies(self.lifecycle.client, version.actuation, data, sidecar)
 
     def discard(self) -> None:
         """Delete the staged versions of which the node was not told."""
         for version in self._staged:
-            if version.staged is not None and version.became == "not_made":
+            if version.staged is not None and version.state == "not_made":
                 self._storage.discard(version.staged)
                 version.staged = None
 
@@ -176,14 +176,16 @@ class StagedOutput(OutputWriter):
         versions.release_versions(self._storage, self._staged)
 
 
-def _finish_earlier_writes(course: StepLifecycle, store: Store, slots: Sequence[AssetPartition]) -> None:
+def _finish_earlier_writes(lifecycle: StepLifecycle, store: Store, slots: Sequence[AssetPartition]) -> None:
     """Promote staged versions whose writer ended after the node had recorded them."""
-    folder = get_output_folder(course.answer)
+    folder = get_output_folder(lifecycle.response)
     for slot in store.get_storage(folder).filter_possibly_staged(slots):
         asset = store.get_own_asset(escape_asset_name(slot.name), slot.path)
         try:
-            own = asset if folder == IN_PLACE else asset.with_isolated_storage(folder)
-            recover_interrupted_writes(course.client, own, slot.partition, course.answer.apart)
+            stored_asset = asset if folder == IN_PLACE else asset.with_isolated_storage(folder)
+            recover_interrupted_writes(
+                lifecycle.client, stored_asset, slot.partition, lifecycle.response.apart
+            )
         except NodeError as exc:
             what = f"Cannot verify the data that an earlier run staged for {slot.describe()}"
-            raise translate_node_error(WriteRefused, what, exc, course.answer) from exc
+            raise translate_node_error(WriteRefused, what, exc, lifecycle.response) from exc

@@ -1,6 +1,6 @@
 """Records the start of outputs, fetches pseudonym keys and lists, renews lapsed permits, and fills versions' records.
 
-`BegunOutput` is an output under way.
+`StartedOutput` is an output under way.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from comity.node.client import (
-    STARTED_TOGETHER_MAX,
+    ADDITIONAL_PARTITIONS_MAX,
     CodedReason,
     DiscardRequest,
     MaterializationRequest,
@@ -28,20 +28,20 @@ from comity.node.client.key_transport import KeysByHeader
 from comity.node.client.permit_values import PermitValues, compute_pseudonym_key_id
 from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, get_extract_source
 from comity.protocol.decision_inputs.masked_columns import KEYS_DIFFER
-from comity.protocol.decision_inputs.value_obligations import COARSER, LISTS, OWN, PSEUDONYM
+from comity.protocol.decision_inputs.value_obligations import COARSER, LIST_FILTERS, OWN, PSEUDONYM
 from comity.protocol.exchange.partitioning import Partitioning
 from comity.protocol.limits import COLUMNS_MAX
 from comity.protocol.serialization.name_escaping import AssetPartitionKey
 from comity.steps.enforcement.export_checks import looks_like_email
 from comity.steps.enforcement.obligations import RestrictedTable, is_uninspected_export
-from comity.steps.lifecycle.errors import DENIED, StepError, StepRefused, translate_node_error
+from comity.steps.lifecycle.errors import DENIAL_ERRORS, StepError, StepRefused, translate_node_error
 from comity.steps.lifecycle.keys import Keyring
-from comity.steps.lifecycle.permit_requests import PERMITTED, WAIT_SLICE_S
+from comity.steps.lifecycle.permit_requests import PERMITTED_OUTCOMES, WAIT_SLICE_S
 from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.storage.samples_and_previews import get_output_folder
 
-_LAPSES: Final = ("permit_expired", "voted_twice")
+_EXPIRED_PERMIT_CODES: Final = ("permit_expired", "voted_twice")
 """Causes for which a permit no longer counts, while a new one may."""
 _DECISION_CHANGED: Final = "not_permitted"
 """The decision has changed since the step asked, for example because a credential was revoked."""
@@ -49,13 +49,13 @@ _DECISION_CHANGED: Final = "not_permitted"
 
 def start_outputs(
     client: RetryingClient,
-    form: StepRequest,
-    answer: StepResponse,
+    request: StepRequest,
+    response: StepResponse,
     outputs: Sequence[PermittedOutput],
     *,
     reads: bool,
-    goes_on: bool = False,
-    copied_from: Collection[str] = (),
+    is_continuation: bool = False,
+    exchange_copy_assets: Collection[str] = (),
     sealing: tuple[Collection[str], Keyring] | None = None,
 ) -> tuple[StepResponse, dict[AssetPartitionKey, StartedOutput]]:
     """Have the node record the start of outputs. Returns the newest answer, and the outputs by slot.
@@ -72,51 +72,59 @@ def start_outputs(
     Raises:
         StepError: the work may not begin, or the node gives no answer.
     """
-    begun: dict[AssetPartitionKey, StartedOutput] = {}
+    started_outputs: dict[AssetPartitionKey, StartedOutput] = {}
     values: PermitValues | None = None
     intent_of_values = ""
     ordered = _group_by_asset(outputs)
     position, is_just_renewed = 0, False
     while position < len(ordered):
         first = ordered[position]
-        upcoming = ordered[position : position + STARTED_TOGETHER_MAX + 1]
+        upcoming = ordered[position : position + ADDITIONAL_PARTITIONS_MAX + 1]
         batch = [output for output in upcoming if output.asset == first.asset]
-        also = [output.partition for output in batch[1:]]
+        other_partitions = [output.partition for output in batch[1:]]
         start = StartRequest(
-            answer.intent, first.asset, first.partition, form.run, form.resumes, goes_on, also
+            response.intent,
+            first.asset,
+            first.partition,
+            request.run,
+            request.resumes,
+            is_continuation,
+            other_partitions,
         )
-        keyring = _get_sealing_keyring(first.asset, answer, sealing)
+        keyring = _get_sealing_keyring(first.asset, response, sealing)
         recipient = keyring.build_recipient() if keyring else None
-        start = replace(start, copies=first.asset in copied_from, recipient=recipient)
+        start = replace(start, copies=first.asset in exchange_copy_assets, recipient=recipient)
         try:
-            if intent_of_values != answer.intent:
-                values = _fetch_keys_and_lists(client, form, answer, outputs)
-                intent_of_values = answer.intent
-            start_answer = client.start_output(start)
+            if intent_of_values != response.intent:
+                values = _fetch_keys_and_lists(client, request, response, outputs)
+                intent_of_values = response.intent
+            start_response = client.start_output(start)
         except NodeError as exc:
-            has_lapsed = isinstance(exc, NotPermittedError) and exc.code in _LAPSES
-            if is_just_renewed or not has_lapsed:
-                raise _build_start_error(client, answer, first.asset, exc) from exc
-            before, answer = answer, _resubmit_intent(client, form, answer)
+            has_expired = isinstance(exc, NotPermittedError) and exc.code in _EXPIRED_PERMIT_CODES
+            if is_just_renewed or not has_expired:
+                raise _build_start_error(client, response, first.asset, exc) from exc
+            previous, response = response, _resubmit_intent(client, request, response)
             is_just_renewed = True
-            if not _permits_same_work(before, answer, outputs, reads=reads):
+            if not _permits_same_work(previous, response, outputs, reads=reads):
                 text = (
-                    f"The permit for step {form.step} expired, and the new decision is different. Run the"
+                    f"The permit for step {request.step} expired, and the new decision is different. Run the"
                     " step again."
                 )
-                raise StepRefused(text, [CodedReason(exc.code)], answer, node_error=exc) from exc
-            if answer.intent != before.intent:
+                raise StepRefused(text, [CodedReason(exc.code)], response, node_error=exc) from exc
+            if response.intent != previous.intent:
                 position = 0
             continue
-        for output, started in zip(batch, (start_answer, *start_answer.also), strict=False):
+        for output, started in zip(batch, (start_response, *start_response.also), strict=False):
             sealed = keyring.unwrap(started.key) if keyring and started.key else {}
             permitted = replace(output, values=values)
-            begun[get_output_slot(output)] = StartedOutput(client, answer, permitted, started, sealed=sealed)
+            started_outputs[get_output_slot(output)] = StartedOutput(
+                client, response, permitted, started, sealing_keys=sealed
+            )
             position += 1
         is_just_renewed = False
     if values is not None:
-        answer = replace(answer, outputs=[replace(output, values=values) for output in answer.outputs])
-    return answer, begun
+        response = replace(response, outputs=[replace(output, values=values) for output in response.outputs])
+    return response, started_outputs
 
 
 def get_output_slot(output: PermittedOutput) -> AssetPartitionKey:
@@ -131,26 +139,26 @@ def _group_by_asset(outputs: Sequence[PermittedOutput]) -> list[PermittedOutput]
 
 
 def _get_sealing_keyring(
-    asset: str, answer: StepResponse, sealing: tuple[Collection[str], Keyring] | None
+    asset: str, response: StepResponse, sealing: tuple[Collection[str], Keyring] | None
 ) -> Keyring | None:
-    if asset not in answer.sealed or sealing is None:
+    if asset not in response.sealed or sealing is None:
         return None
     sealable, keyring = sealing
     return keyring if asset in sealable else None
 
 
 def _build_start_error(
-    client: RetryingClient, answer: StepResponse, asset: str, error: NodeError
+    client: RetryingClient, response: StepResponse, asset: str, error: NodeError
 ) -> StepError:
     """The error for a failed start. A changed decision is fetched first, so that the error names its causes."""
     if error.code == _DECISION_CHANGED:
         with contextlib.suppress(NodeError):
-            answer = client.get_step(answer.intent, 0.0)
-    return translate_node_error(StepRefused, f"Cannot start materializing {asset}", error, answer)
+            response = client.get_step(response.intent, 0.0)
+    return translate_node_error(StepRefused, f"Cannot start materializing {asset}", error, response)
 
 
 def _fetch_keys_and_lists(
-    client: RetryingClient, form: StepRequest, answer: StepResponse, outputs: Sequence[PermittedOutput]
+    client: RetryingClient, request: StepRequest, response: StepResponse, outputs: Sequence[PermittedOutput]
 ) -> PermitValues | None:
     """The pseudonym keys and lists that the outputs need; None if they need none.
 
@@ -159,19 +167,21 @@ def _fetch_keys_and_lists(
     Raises:
         NodeError: the node lacks one, the inputs have pseudonyms that should join and do not, or it gives no answer.
     """
-    has_extract = form.orchestrator == ORCHESTRATOR or any(
+    has_extract = request.orchestrator == ORCHESTRATOR or any(
         get_extract_source(output.asset) for output in outputs
     )
     is_needed = has_extract or any(
-        term.code in (PSEUDONYM, COARSER, *LISTS) for output in outputs for term in output.obligations
+        obligation.code in (PSEUDONYM, COARSER, *LIST_FILTERS)
+        for output in outputs
+        for obligation in output.obligations
     )
-    if not is_needed and len(form.inputs) <= 1:
+    if not is_needed and len(request.inputs) <= 1:
         return None
     from comity.node.data_subjects.subject_client import fetch_permit_values
 
     try:
-        values = fetch_permit_values(client, answer.intent)
-    except DENIED as exc:
+        values = fetch_permit_values(client, response.intent)
+    except DENIAL_ERRORS as exc:
         # The keys and lists may be those of other outputs. An earlier release answers only if there are some.
         if is_needed or exc.code == KEYS_DIFFER:
             raise
@@ -181,34 +191,34 @@ def _fetch_keys_and_lists(
     return values if is_needed else None
 
 
-def _resubmit_intent(client: RetryingClient, form: StepRequest, before: StepResponse) -> StepResponse:
+def _resubmit_intent(client: RetryingClient, request: StepRequest, previous: StepResponse) -> StepResponse:
     try:
-        return client.submit_step(form)
+        return client.submit_step(request)
     except NodeError as exc:
         raise translate_node_error(
-            StepRefused, f"Cannot request a new permit for step {form.step}", exc, before
+            StepRefused, f"Cannot request a new permit for step {request.step}", exc, previous
         ) from exc
 
 
-def wait_for_renewed_permit(client: RetryingClient, form: StepRequest, before: StepResponse) -> StepResponse:
+def wait_for_renewed_permit(
+    client: RetryingClient, request: StepRequest, previous: StepResponse
+) -> StepResponse:
     """The new decision on an intent whose permit has lapsed before its keys were given. The node is asking for it.
 
     Raises:
         StepError: it does not permit all outputs unchanged and in the same folder, or the request to the node fails.
     """
     try:
-        answer = client.get_step(before.intent, WAIT_SLICE_S)
+        response = client.get_step(previous.intent, WAIT_SLICE_S)
     except NodeError as exc:
         raise translate_node_error(
-            StepRefused, f"Cannot request a new permit for step {form.step}", exc, before
+            StepRefused, f"Cannot request a new permit for step {request.step}", exc, previous
         ) from exc
-    if not _permits_same_work(before, answer, before.outputs, reads=True):
-        text = (
-            f"The permit for step {form.step} expired, and the new decision is different. Run the step again."
-        )
-        raise StepRefused(text, [CodedReason("permit_expired")], answer)
-    values = next((output.values for output in before.outputs), None)
-    return replace(answer, outputs=[replace(output, values=values) for output in answer.outputs])
+    if not _permits_same_work(previous, response, previous.outputs, reads=True):
+        text = f"The permit for step {request.step} expired, and the new decision is different. Run the step again."
+        raise StepRefused(text, [CodedReason("permit_expired")], response)
+    values = next((output.values for output in previous.outputs), None)
+    return replace(response, outputs=[replace(output, values=values) for output in response.outputs])
 
 
 def _permits_same_work(
@@ -218,7 +228,7 @@ def _permits_same_work(
     if reads and new.intent != old.intent:
         # The new intent may name newer versions than were read, and the record would then state a false lineage.
         return False
-    new_outputs = new.outputs if new.outcome in PERMITTED else []
+    new_outputs = new.outputs if new.outcome in PERMITTED_OUTCOMES else []
     permitted = {(output.asset, output.partition): output for output in new_outputs}
     if get_output_folder(new) != get_output_folder(old):
         return False
@@ -230,23 +240,23 @@ class StartedOutput:
     """An output whose work has begun, under the decision of `answer`. The node records what became of it."""
 
     client: NodeClient
-    answer: StepResponse
+    response: StepResponse
     permitted: PermittedOutput
     start: StartResponse
     keys: Sequence[str] | None = None
     """The `pseudonym_keys` of its record, if they are not the keys of its obligations."""
-    sealed: KeysByHeader = field(default_factory=KeysByHeader, repr=False)
+    sealing_keys: KeysByHeader = field(default_factory=KeysByHeader, repr=False)
     """The heading and the key under which it is written; empty if it is not sealed."""
     partitioning: Partitioning | None = None
 
     @property
     def is_shared(self) -> bool:
         """Whether the node wants the output's file for partners."""
-        return self.permitted.asset in self.answer.shared
+        return self.permitted.asset in self.response.shared
 
     def upload_subject_index(self, measured: MeasuredVersion) -> MeasuredVersion:
         """Have the node keep a version's index of subjects, if any, for the record to name. Raises `NodeError`."""
-        if measured.subjects is None or self.answer.way == "dry_run":
+        if measured.subjects is None or self.response.way == "dry_run":
             return measured
         from comity.node.data_subjects.subject_client import upload_subject_index
 
@@ -282,18 +292,20 @@ class StartedOutput:
         """The ids of the keys that its obligations use."""
         keys = self.permitted.values.keys if self.permitted.values is not None else {}
         used = {
-            term.parameters.get("key", OWN) for term in self.permitted.obligations if term.code == PSEUDONYM
+            obligation.parameters.get("key", OWN)
+            for obligation in self.permitted.obligations
+            if obligation.code == PSEUDONYM
         }
         return sorted(compute_pseudonym_key_id(key).hex() for name, key in keys.items() if name in used)
 
     def record_discard(self, measured: MeasuredVersion, cause: CodedReason, *, passed: bool = False) -> str:
         """Have the node record that a version is discarded, and why. Returns the record's id, or raises `NodeError`."""
-        form = DiscardRequest(**self._build_common_fields(measured), causes=[cause], passed=passed)
-        return self.client.record_discard(form).actuation
+        request = DiscardRequest(**self._build_common_fields(measured), causes=[cause], passed=passed)
+        return self.client.record_discard(request).actuation
 
     def _build_common_fields(self, measured: MeasuredVersion) -> dict[str, Any]:
         return {
-            "intent": self.answer.intent,
+            "intent": self.response.intent,
             "start": self.start.start,
             "asset": self.permitted.asset,
             "partition": self.permitted.partition,

@@ -32,7 +32,7 @@ from comity.steps.lifecycle.column_copies import ColumnCopyDetector, reject_mixe
 from comity.steps.lifecycle.errors import ReadRefused, StepRefused, WriteRefused, translate_node_error
 from comity.steps.lifecycle.exports import StepExports, report_table_columns
 from comity.steps.lifecycle.keys import Keyring
-from comity.steps.lifecycle.permit_requests import PERMITTED, report_refusal, request_new_permit
+from comity.steps.lifecycle.permit_requests import PERMITTED_OUTCOMES, report_refusal, request_new_permit
 from comity.steps.lifecycle.reading import decrypt_version, read_verified_version
 from comity.steps.lifecycle.second_intent import build_second_intent_request, request_second_permit
 from comity.steps.lifecycle.starts import (
@@ -42,7 +42,7 @@ from comity.steps.lifecycle.starts import (
     wait_for_renewed_permit,
 )
 from comity.steps.lifecycle.versions import NewVersion
-from comity.steps.node_access.preview_selection import PREVIEW, detect_preview
+from comity.steps.node_access.preview_selection import PREVIEW_PREFIX, detect_preview
 from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.interfaces import (
@@ -78,41 +78,41 @@ class StepLifecycle:
     """
 
     client: RetryingClient
-    form: StepRequest
-    answer: StepResponse
+    request: StepRequest
+    response: StepResponse
     code: CodeMeasurement | None = None
     reads: dict[AssetPartitionKey, str] = field(default_factory=dict[AssetPartitionKey, str])
     partner_reads: set[str] = field(default_factory=set[str])
     partitionings: dict[str, Partitioning | None] = field(default_factory=dict[str, Partitioning | None])
     """The partitioning of each shared output, by asset id, if the orchestrator knows it."""
-    copied_from: set[str] = field(default_factory=set[str])
+    exchange_copy_assets: set[str] = field(default_factory=set[str])
     """The outputs, by their whole ids, that go into a store from which only Comity gives copies to partners."""
-    sealable: set[str] = field(default_factory=set[str])
+    sealable_assets: set[str] = field(default_factory=set[str])
     """The outputs, by their whole ids, that go into a store which can seal them."""
     wait_max_s: float = 0.0
     """How long the step waits for the writer of a sealed input."""
-    compared_ahead: set[str] = field(default_factory=set[str])
+    precompared_outputs: set[str] = field(default_factory=set[str])
     """The outputs that the step has given to `compare` before it hands them over."""
     has_appended: bool = False
     """Whether a store that keeps its older rows has got rows of this step. A retry would add them again."""
-    done: set[AssetPartitionKey] = field(default_factory=set[AssetPartitionKey])
+    recorded_outputs: set[AssetPartitionKey] = field(default_factory=set[AssetPartitionKey])
     """The outputs that are recorded, by whole id and partition."""
     project: Path | None = None
     """The folder of the step's code, if `code` does not give it."""
     _exports: StepExports | None = field(default=None, repr=False)
-    _comparison: ColumnCopyDetector | None = field(default=None, repr=False)
-    _own_key: tuple[str, tuple[SealedFileHeader, bytes]] | None = field(default=None, repr=False)
+    _copy_detector: ColumnCopyDetector | None = field(default=None, repr=False)
+    _intermediate_key: tuple[str, tuple[SealedFileHeader, bytes]] | None = field(default=None, repr=False)
     _keyring: Keyring | None = None
-    _shared: dict[str, SharedInput] = field(default_factory=dict[str, "SharedInput"], repr=False)
-    _told_unshared: set[str] = field(default_factory=set[str])
-    _keys_asked: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
+    _shared_inputs: dict[str, SharedInput] = field(default_factory=dict[str, "SharedInput"], repr=False)
+    _warned_unshared: set[str] = field(default_factory=set[str])
+    _requested_keys: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
     """The inputs whose keys were asked for, each with the intent."""
-    _begun: dict[AssetPartitionKey, StartedOutput] = field(
+    _started_outputs: dict[AssetPartitionKey, StartedOutput] = field(
         default_factory=dict[AssetPartitionKey, StartedOutput]
     )
-    _begun_at: float | None = None
+    _started_at: float | None = None
     """When the work began, by the monotonic clock."""
-    _loaded: LoadedFileMonitor | None = None
+    _loaded_files: LoadedFileMonitor | None = None
     _output_index: tuple[StepResponse | None, dict[AssetPartitionKey, PermittedOutput]] = (None, {})
     """An answer, and its outputs by asset and partition."""
 
@@ -120,28 +120,30 @@ class StepLifecycle:
 
     @property
     def name(self) -> str:
-        return self.form.step
+        return self.request.step
 
     @property
     def has_permit(self) -> bool:
         """Whether the step has outputs under a permit; otherwise only its reads are governed."""
-        return self.answer.outcome in PERMITTED
+        return self.response.outcome in PERMITTED_OUTCOMES
 
     def find_output(self, asset: str, partition: str) -> PermittedOutput | None:
         """An output of the newest answer, by its name with or without the member; None if there is none."""
-        answer, outputs = self._output_index
-        if answer is not self.answer:
+        response, outputs = self._output_index
+        if response is not self.response:
             # A step can have many partitions, so the outputs are indexed once for each answer.
-            outputs = {get_output_slot(output).strip_member(): output for output in self.answer.outputs}
-            outputs |= {get_output_slot(output): output for output in self.answer.outputs}
-            self._output_index = self.answer, outputs
+            outputs = {get_output_slot(output).strip_member(): output for output in self.response.outputs}
+            outputs |= {get_output_slot(output): output for output in self.response.outputs}
+            self._output_index = self.response, outputs
         output = outputs.get(AssetPartitionKey(escape_asset_name(asset), partition))
         return self.exports.apply_local_settings(output) if output is not None else None
 
     @property
     def exports(self) -> StepExports:
         if self._exports is None:
-            self._exports = StepExports(self.client, self.form, self.code.root if self.code else self.project)
+            self._exports = StepExports(
+                self.client, self.request, self.code.root if self.code else self.project
+            )
         return self._exports
 
     def require_permitted_output(self, asset: str, partition: str) -> PermittedOutput:
@@ -151,13 +153,13 @@ class StepLifecycle:
             raise StepRefused(
                 f"The permit for step {self.name} does not include {describe_asset_partition(asset, partition)}.",
                 [CodedReason("output_not_listed", {"asset": asset, "partition": partition})],
-                self.answer,
+                self.response,
             )
-        if output.mode not in PERMITTED:
+        if output.mode not in PERMITTED_OUTCOMES:
             raise StepRefused(
                 f"The permit for step {self.name} excludes {describe_asset_partition(output.asset, partition)}.",
-                [*self.answer.causes, CodedReason("output_excluded", {"asset": output.asset})],
-                self.answer,
+                [*self.response.causes, CodedReason("output_excluded", {"asset": output.asset})],
+                self.response,
             )
         return output
 
@@ -170,17 +172,18 @@ class StepLifecycle:
         """
         if self.has_permit:
             return [
-                self.require_permitted_output(output.asset, output.partition) for output in self.form.outputs
+                self.require_permitted_output(output.asset, output.partition)
+                for output in self.request.outputs
             ]
-        credential = self.form.credential
-        preview = credential if credential.startswith(PREVIEW) else detect_preview(os.environ)
-        if preview and self.form.outputs:
+        credential = self.request.credential
+        preview = credential if credential.startswith(PREVIEW_PREFIX) else detect_preview(os.environ)
+        if preview and self.request.outputs:
             text = (
                 f"No policy covers these outputs, so running the step in {preview} would overwrite"
                 " production data."
             )
             raise StepRefused(
-                text, [CodedReason("preview_not_apart", {"realm": preview}, message=text)], self.answer
+                text, [CodedReason("preview_not_apart", {"realm": preview}, message=text)], self.response
             )
         return []
 
@@ -192,14 +195,14 @@ class StepLifecycle:
         The node names governed inputs by their whole ids. If such an id is not among the stated inputs, it is an own
         asset, which they name without the member.
         """
-        asset, governed = escape_asset_name(asset), self.answer.governed_inputs
+        asset, governed = escape_asset_name(asset), self.response.governed_inputs
         if governed is None or asset in governed:
             return True
-        stated = self._get_declared_inputs()
-        return asset in {AssetName.from_id(name).path for name in governed if name not in stated}
+        declared = self._get_declared_inputs()
+        return asset in {AssetName.from_id(name).path for name in governed if name not in declared}
 
     def _get_declared_inputs(self) -> set[str]:
-        return set(map(escape_asset_name, {input_form.asset for input_form in self.form.inputs}))
+        return set(map(escape_asset_name, {input_spec.asset for input_spec in self.request.inputs}))
 
     def read_input(self, asset: InputAsset[C], partition: str) -> StoredVersion[C]:
         """The version of one partition on which the decision rests. Raises as `reading.verified` and `opened`.
@@ -208,12 +211,12 @@ class StepLifecycle:
         checks. Otherwise `ReadRefused` is raised.
         """
         version = read_verified_version(
-            lambda: self.client, asset, partition, self.answer, to_check=self._is_check_only
+            lambda: self.client, asset, partition, self.response, to_check=self._is_check_only
         )
         if version.sealed is not None and self._is_check_only:
-            heading, _ = version.sealed
+            header, _ = version.sealed
             keys = self.keyring.fetch([asset.name], to_check=version.actuation)
-            if heading not in keys:
+            if header not in keys:
                 # The file may have the same plaintext as the recorded version, under another key.
                 self.keyring.fetch([asset.name], to_check=version.actuation, same_bytes_in=partition)
             version = decrypt_version(version, self.keyring.keys.get)
@@ -229,26 +232,31 @@ class StepLifecycle:
         If newer versions have replaced the permitted one, a step that has neither read nor begun asks again.
 
         Raises:
-            StepError, FileError, UnwritableError: as `SharedInput.find`.
+            StepError, FileError, UnwritableError: as `SharedInput.read_current`.
         """
         from comity.node.client.share_schemas import VERSION_REPLACED
         from comity.steps.lifecycle.fetching import SharedInput
 
         for is_last_try in (False, True):
-            shared = self._shared.setdefault(name, SharedInput(self, escape_asset_name(name), bytes_max))
+            shared = self._shared_inputs.setdefault(
+                name, SharedInput(self, escape_asset_name(name), bytes_max)
+            )
             try:
                 shared.prefetch(min(partitions, default=""))
                 break
             except ReadRefused as exc:
-                has_begun = bool(self.reads) or self.has_started
-                if is_last_try or has_begun or VERSION_REPLACED not in exc.codes:
+                has_begun_work = bool(self.reads) or self.has_started
+                if is_last_try or has_begun_work or VERSION_REPLACED not in exc.codes:
                     raise
             self.client.warn(
                 f"The permitted version of {name} has been replaced by newer versions. Requesting a new"
                 " permit."
             )
-            self.answer, self._shared = request_new_permit(self.client, self.form, self.wait_max_s), {}
-        return self._shared[name]
+            self.response, self._shared_inputs = (
+                request_new_permit(self.client, self.request, self.wait_max_s),
+                {},
+            )
+        return self._shared_inputs[name]
 
     def fetch_recorded_media_type(self, asset: str, partition: str) -> str:
         """The media type of the version that `read` will want. It says how to hash the data.
@@ -258,9 +266,11 @@ class StepLifecycle:
         Raises:
             StepError: the node gives no answer.
         """
-        form = ReadRequest(self.answer.intent, asset, UNBOUND.digest, 0, partition, realm=self.answer.apart)
+        request = ReadRequest(
+            self.response.intent, asset, UNBOUND.digest, 0, partition, realm=self.response.apart
+        )
         try:
-            return self.client.verify_input(replace(form, to_check=self._is_check_only)).media_type
+            return self.client.verify_input(replace(request, to_check=self._is_check_only)).media_type
         except NodeError as exc:
             raise translate_node_error(
                 ReadRefused, f"Cannot verify {describe_asset_partition(asset, partition)}", exc
@@ -269,7 +279,7 @@ class StepLifecycle:
     @property
     def _is_check_only(self) -> bool:
         """Whether the step only runs checks. It then reads without a permit, also versions whose check has failed."""
-        return bool(self.form.checks) and not self.form.outputs and not self.has_permit
+        return bool(self.request.checks) and not self.request.outputs and not self.has_permit
 
     # Keys
 
@@ -280,50 +290,56 @@ class StepLifecycle:
 
     def renew_permit(self) -> StepResponse:
         """Wait for the new decision on an intent whose permit has lapsed. Raises as `starts.renewed`."""
-        self.answer = wait_for_renewed_permit(self.client, self.form, self.answer)
-        return self.answer
+        self.response = wait_for_renewed_permit(self.client, self.request, self.response)
+        return self.response
 
     @property
     def has_sealed_data(self) -> bool:
         """Whether the step writes sealed data, or has got keys."""
-        return bool(self.answer.sealed or self.keyring.keys)
+        return bool(self.response.sealed or self.keyring.keys)
 
     def should_seal(self, asset: str) -> bool:
         """Whether an own output has to be written sealed."""
-        return escape_asset_name(asset) in (AssetName.from_id(name).path for name in self.answer.sealed)
+        return escape_asset_name(asset) in (AssetName.from_id(name).path for name in self.response.sealed)
 
-    def get_decryption_key(self, heading: SealedFileHeader) -> bytes | None:
+    def get_decryption_key(self, header: SealedFileHeader) -> bytes | None:
         """The key of a sealed input; None if its writer has given none for this heading. Raises as `Keyring.fetch`."""
-        if heading not in self.keyring.keys:
-            self._fetch_keys(heading.asset)
-        if heading not in self.keyring.keys:
-            self.keyring.fetch([heading.asset], under=self.answer, same_bytes_in=heading.partition)
-        return self.keyring.keys.get(heading)
+        if header not in self.keyring.keys:
+            self._fetch_keys(header.asset)
+        if header not in self.keyring.keys:
+            self.keyring.fetch([header.asset], under=self.response, same_bytes_in=header.partition)
+        return self.keyring.keys.get(header)
 
     def get_intermediate_key(self) -> tuple[SealedFileHeader, bytes]:
         """The heading and the key for values that pass between the processes of this step."""
-        if self._own_key is None or self._own_key[0] != self.answer.intent:
-            (heading_and_key,) = self.keyring.fetch(under=self.answer, own=True).items()
-            self._own_key = self.answer.intent, heading_and_key
-        return self._own_key[1]
+        if self._intermediate_key is None or self._intermediate_key[0] != self.response.intent:
+            (header_and_key,) = self.keyring.fetch(under=self.response, for_intermediates=True).items()
+            self._intermediate_key = self.response.intent, header_and_key
+        return self._intermediate_key[1]
 
-    def _fetch_keys(self, *also: str) -> None:
+    def _fetch_keys(self, *extra_assets: str) -> None:
         """Get the keys of all sealed inputs at once. A list that only the node has added as an input needs none."""
-        sealed = self.answer.sealed_inputs
-        stated = self._get_declared_inputs() if sealed else set[str]()
-        stated_sealed = (name for name in sealed if name in stated or AssetName.from_id(name).path in stated)
-        unasked = {(self.answer.intent, name) for name in (*stated_sealed, *also)} - self._keys_asked
-        if unasked:
-            self.keyring.fetch(sorted(name for _, name in unasked), under=self.answer)
-            self._keys_asked |= unasked
+        sealed = self.response.sealed_inputs
+        declared = self._get_declared_inputs() if sealed else set[str]()
+        declared_sealed = (
+            name for name in sealed if name in declared or AssetName.from_id(name).path in declared
+        )
+        unrequested = {
+            (self.response.intent, name) for name in (*declared_sealed, *extra_assets)
+        } - self._requested_keys
+        if unrequested:
+            self.keyring.fetch(sorted(name for _, name in unrequested), under=self.response)
+            self._requested_keys |= unrequested
 
     # The start
 
     @property
     def has_started(self) -> bool:
-        return self._begun_at is not None
+        return self._started_at is not None
 
-    def start(self, outputs: Sequence[PermittedOutput], *, has_read: bool, goes_on: bool = False) -> None:
+    def start(
+        self, outputs: Sequence[PermittedOutput], *, has_read: bool, is_continuation: bool = False
+    ) -> None:
         """Begin the work on outputs. Their starts are on disk when this returns.
 
         Args:
@@ -344,53 +360,55 @@ class StepLifecycle:
                     f"Step {self.name} was not started: {as_sentence(exc)} Start a new run to use the"
                     " updated code."
                 )
-                raise StepRefused(text, [exc.cause], self.answer) from exc
+                raise StepRefused(text, [exc.cause], self.response) from exc
         # Keys are given only under a valid permit, and a long step outlasts its permit.
         self._fetch_keys()
-        self.answer, self._begun = start_outputs(
+        self.response, self._started_outputs = start_outputs(
             self.client,
-            self.form,
-            self.answer,
+            self.request,
+            self.response,
             outputs,
             reads=has_read,
-            goes_on=goes_on,
-            copied_from=self.copied_from,
-            sealing=(self.sealable, self.keyring),
+            is_continuation=is_continuation,
+            exchange_copy_assets=self.exchange_copy_assets,
+            sealing=(self.sealable_assets, self.keyring),
         )
-        self._begun_at = time.monotonic()
-        self._loaded = LoadedFileMonitor() if self.code is not None else None
+        self._started_at = time.monotonic()
+        self._loaded_files = LoadedFileMonitor() if self.code is not None else None
 
     def get_started_output(self, output: PermittedOutput) -> StartedOutput:
         """An output whose start was recorded before the work. Any other output raises `StepRefused`."""
-        begun = self._begun.get(get_output_slot(output))
-        if begun is None:
+        started = self._started_outputs.get(get_output_slot(output))
+        if started is None:
             text = f"The step never started materializing {describe_asset_partition(output.asset, output.partition)}."
             cause = CodedReason("output_not_listed", {"asset": output.asset, "partition": output.partition})
-            raise StepRefused(text, [cause], self.answer)
+            raise StepRefused(text, [cause], self.response)
         return replace(
-            begun,
-            permitted=self.exports.apply_local_settings(begun.permitted),
+            started,
+            permitted=self.exports.apply_local_settings(started.permitted),
             partitioning=self.partitionings.get(output.asset),
         )
 
     def _select_code_to_check(self, code: CodeMeasurement) -> CodeMeasurement:
         """The code that must not change. Without a review, a step may write a YAML or SQL file that it names."""
-        return code if self.answer.holds_sources else replace(code, sources=())
+        return code if self.response.holds_sources else replace(code, source_checks=())
 
     def require_code_unchanged(self) -> None:
         """Raise `UnwritableError` unless the permitted code will run or, once the work has begun, has run."""
         if self.code is not None:
-            require_code_unchanged(self._select_code_to_check(self.code), self._loaded)
+            require_code_unchanged(self._select_code_to_check(self.code), self._loaded_files)
 
     # Copies of classed columns
 
     def get_copy_detector(self) -> ColumnCopyDetector:
-        if self._comparison is None:
+        if self._copy_detector is None:
             are_recorded = all(
-                map(self.should_verify_input, {input_form.asset for input_form in self.form.inputs})
+                map(self.should_verify_input, {input_spec.asset for input_spec in self.request.inputs})
             )
-            self._comparison = ColumnCopyDetector(self.client, self.answer, are_inputs_recorded=are_recorded)
-        return self._comparison
+            self._copy_detector = ColumnCopyDetector(
+                self.client, self.response, are_inputs_recorded=are_recorded
+            )
+        return self._copy_detector
 
     def track_loaded_input(self, asset: str, value: object, part: object = None) -> None:
         """Remember the classed values of an input, before the step's code gets it. An equal `part` is noted once."""
@@ -410,27 +428,27 @@ class StepLifecycle:
             UnwritableError: the output cannot be read, a column's name or an unnamed index holds classed values, or
                 a column mixes other values with values that the permit withholds or replaces.
         """
-        comparison = self._comparison
-        forms = (
-            form for form in self.form.outputs if escape_asset_name(form.asset) == escape_asset_name(asset)
+        detector = self._copy_detector
+        specs = (
+            spec for spec in self.request.outputs if escape_asset_name(spec.asset) == escape_asset_name(asset)
         )
-        form = next((form for form in forms if self.find_output(asset, form.partition)), None)
-        if form is None:
+        spec = next((spec for spec in specs if self.find_output(asset, spec.partition)), None)
+        if spec is None:
             return value
-        output = self.require_permitted_output(asset, form.partition)
+        output = self.require_permitted_output(asset, spec.partition)
         if output.export is not None and not output.export.is_unseen:
             value = report_table_columns(output, value, describe, self.exports.report_columns)
-        if comparison is None or not comparison.has_classified_inputs:
+        if detector is None or not detector.has_classified_inputs:
             return value
-        if not comparison.needs_comparison(output.asset):
+        if not detector.needs_comparison(output.asset):
             return value
         from comity.steps.tables.column_values import tee_table
 
         table, value = tee_table(value)
-        if copies := comparison.find_new_copies(output, form, describe(table)):
-            self._request_second_decision([*comparison.copies, *copies])
-            comparison.refresh(self.answer)
-        reject_mixed_columns(self.require_permitted_output(asset, form.partition), comparison.copies)
+        if copies := detector.find_new_copies(output, spec, describe(table)):
+            self._request_second_decision([*detector.copies, *copies])
+            detector.refresh(self.response)
+        reject_mixed_columns(self.require_permitted_output(asset, spec.partition), detector.copies)
         return value
 
     def _request_second_decision(self, copies: list[ColumnCopy]) -> None:
@@ -439,22 +457,28 @@ class StepLifecycle:
         Raises `StepError` unless that permit has the same outputs, folder and execution mode, allows no further column,
         and keeps every obligation.
         """
-        unrecorded = {slot: begun.permitted for slot, begun in self._begun.items() if slot not in self.done}
-        form = build_second_intent_request(self.form, self.answer, unrecorded, self.done, copies)
-        self.report_failure([SUPERSEDED])
-        answer = request_second_permit(self.client, form, self.answer, unrecorded, self.wait_max_s)
-        answer, begun = start_outputs(
-            self.client,
-            form,
-            answer,
-            answer.outputs,
-            reads=True,
-            copied_from=self.copied_from,
-            sealing=(self.sealable, self.keyring),
+        unrecorded = {
+            slot: started.permitted
+            for slot, started in self._started_outputs.items()
+            if slot not in self.recorded_outputs
+        }
+        request = build_second_intent_request(
+            self.request, self.response, unrecorded, self.recorded_outputs, copies
         )
-        others = (output for output in self.answer.outputs if get_output_slot(output) not in unrecorded)
-        self.answer = replace(answer, outputs=[*others, *answer.outputs])
-        self._begun |= begun
+        self.report_failure([SUPERSEDED])
+        response = request_second_permit(self.client, request, self.response, unrecorded, self.wait_max_s)
+        response, started = start_outputs(
+            self.client,
+            request,
+            response,
+            response.outputs,
+            reads=True,
+            exchange_copy_assets=self.exchange_copy_assets,
+            sealing=(self.sealable_assets, self.keyring),
+        )
+        others = (output for output in self.response.outputs if get_output_slot(output) not in unrecorded)
+        self.response = replace(response, outputs=[*others, *response.outputs])
+        self._started_outputs |= started
 
     # New versions
 
@@ -470,13 +494,13 @@ class StepLifecycle:
             if self.has_permit
             else []
         )
-        store.require_writable(get_output_folder(self.answer), slots, permitted)
-        self.copied_from.update(output.asset for output in permitted if store.makes_copies)
-        self.sealable.update(output.asset for output in permitted if store.seals)
+        store.require_writable(get_output_folder(self.response), slots, permitted)
+        self.exchange_copy_assets.update(output.asset for output in permitted if store.makes_copies)
+        self.sealable_assets.update(output.asset for output in permitted if store.seals)
 
     def record_existing_data(self, contents: Mapping[AssetPartition, MeasuredVersion]) -> list[NewVersion]:
         """As `record_in_place`, for data that no step has made. The caller has checked them against the permit."""
-        new = [
+        new_versions = [
             NewVersion(
                 slot,
                 self.get_started_output(self.require_permitted_output(slot.name, slot.partition)),
@@ -484,10 +508,10 @@ class StepLifecycle:
             )
             for slot, content in contents.items()
         ]
-        self.record_in_place(new, None)
-        return new
+        self.record_in_place(new_versions, None)
+        return new_versions
 
-    def record_in_place(self, new: Sequence[NewVersion], restricted: RestrictedTable | None) -> None:
+    def record_in_place(self, new_versions: Sequence[NewVersion], restricted: RestrictedTable | None) -> None:
         """Have the node record measured versions of one asset that a store holds. Comity has taken out `restricted`.
 
         Source files count only if the permit relies on their authors or reviews (`holds_sources`).
@@ -507,19 +531,19 @@ class StepLifecycle:
                 f"The output of step {self.name} was stored but not recorded, because {cause.message}. Run"
                 " the step again."
             )
-            raise WriteRefused(text, [cause], self.answer)
+            raise WriteRefused(text, [cause], self.response)
         # The rows that were left out count once, and not for each partition.
-        new[0].restricted = restricted
+        new_versions[0].restricted = restricted
         try:
-            versions.record_stored_versions(new, self.compute_elapsed_ms())
+            versions.record_stored_versions(new_versions, self.compute_elapsed_ms())
         except NodeError as exc:
-            name = new[0].slot.name
+            name = new_versions[0].slot.name
             what = (
                 f"{name} was stored but not recorded, so governed steps will reject it until it is written"
                 " again"
             )
-            raise translate_node_error(WriteRefused, what, exc, self.answer) from exc
-        for version in new:
+            raise translate_node_error(WriteRefused, what, exc, self.response) from exc
+        for version in new_versions:
             version.restricted = restricted
             self.on_version_recorded(version)
 
@@ -530,34 +554,39 @@ class StepLifecycle:
 
     def on_version_recorded(self, version: NewVersion) -> None:
         """Called when a version is recorded and in its place."""
-        self.done.add(AssetPartitionKey(version.permitted.asset, version.slot.partition))
-        if version.not_shared and version.slot.name not in self._told_unshared:
+        self.recorded_outputs.add(AssetPartitionKey(version.permitted.asset, version.slot.partition))
+        if version.not_shared and version.slot.name not in self._warned_unshared:
             from comity.steps.storage.exchange.partner_copies import CopyOutcome, report_refused_copies
 
-            self._told_unshared.add(version.slot.name)
-            form = RefusalRequest(self.form.run, self.name, [version.slot.name], "")
+            self._warned_unshared.add(version.slot.name)
+            request = RefusalRequest(self.request.run, self.name, [version.slot.name], "")
             self.client.warn(
-                report_refused_copies(self.client, form, [CopyOutcome(refused=version.not_shared)])[0]
+                report_refused_copies(self.client, request, [CopyOutcome(refusal_causes=version.not_shared)])[
+                    0
+                ]
             )
 
     # A failure
 
     def report_failure(self, codes: Sequence[str] = ()) -> None:
         """Tell the node that the work has failed, for OpenLineage. If the node is offline, do not wait or retry."""
-        if self.answer.permit:
+        if self.response.permit:
             # An earlier release of the node does not know this request.
             with contextlib.suppress(NodeError):
-                failure = FailureRequest(self.answer.intent, self.form.run, list(codes))
+                failure = FailureRequest(self.response.intent, self.request.run, list(codes))
                 RetryingClient(self.client, 0.0).report_failure(failure)
 
     def report_stop(self, message: str, codes: list[str]) -> None:
         """Tell the node why this process has stopped a permitted step, for `comity why`."""
-        assets = sorted({output.asset for output in self.form.outputs})
-        refusal = RefusalRequest(self.form.run, self.form.step, assets, message, codes)
+        assets = sorted({output.asset for output in self.request.outputs})
+        refusal = RefusalRequest(self.request.run, self.request.step, assets, message, codes)
         report_refusal(RetryingClient(self.client, 0.0), refusal)
 
     def annotate_error(
-        self, error: BaseException, step: str, withheld: Callable[[str, str, str], list[str]] | None = None
+        self,
+        error: BaseException,
+        step: str,
+        get_withheld: Callable[[str, str, str], list[str]] | None = None,
     ) -> None:
         """Add a note to an error of the step's own code, for each input from which something was withheld.
 
@@ -569,21 +598,23 @@ class StepLifecycle:
             withheld: gives the columns that are known to be withheld, by asset, partition and actuation.
         """
         reads = [
-            InputRead(actuation, withheld(asset, partition, actuation) if withheld is not None else [])
+            InputRead(
+                actuation, get_withheld(asset, partition, actuation) if get_withheld is not None else []
+            )
             for (asset, partition), actuation in list(self.reads.items())[:INPUTS_MAX]
         ]
-        form = RefusalRequest(
-            run=self.form.run,
+        request = RefusalRequest(
+            run=self.request.run,
             step=step,
-            assets=sorted({output.asset for output in self.form.outputs}),
+            assets=sorted({output.asset for output in self.request.outputs}),
             message=f"Step {step} failed with {type(error).__name__} after reading restricted data",
             codes=[CodedReason("input_restricted").code],
             inputs=reads,
         )
         if not reads:
             return
-        for sentence in report_refusal(RetryingClient(self.client, 0.0), form):
-            error.add_note(f"Comity: Input {sentence}")
+        for message in report_refusal(RetryingClient(self.client, 0.0), request):
+            error.add_note(f"Comity: Input {message}")
 
     def compute_elapsed_ms(self) -> int:
-        return int((time.monotonic() - self._begun_at) * 1_000) if self._begun_at is not None else 0
+        return int((time.monotonic() - self._started_at) * 1_000) if self._started_at is not None else 0

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from comity.node.client import (
-    STARTED_TOGETHER_MAX,
+    ADDITIONAL_PARTITIONS_MAX,
     CodedReason,
     MaterializationRequest,
     NodeError,
@@ -19,9 +19,9 @@ from comity.node.client import (
     PermittedOutput,
 )
 from comity.node.client.problems import format_clause
-from comity.steps.lifecycle.errors import DENIED, StepError, WriteRefused, translate_node_error
+from comity.steps.lifecycle.errors import DENIAL_ERRORS, StepError, WriteRefused, translate_node_error
 from comity.steps.lifecycle.starts import StartedOutput
-from comity.steps.storage.declared_columns import NOTHING, DeclaredColumns
+from comity.steps.storage.declared_columns import NO_DECLARED_COLUMNS, DeclaredColumns
 from comity.steps.storage.input_asset import decode_base64_sidecar
 from comity.steps.storage.interfaces import AssetPartition, FileError, MeasuredVersion, Storage
 from comity.steps.storage.samples_and_previews import get_output_folder, is_isolated_folder
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from comity.steps.enforcement.restriction import RestrictedTable
     from comity.steps.storage.exchange.partner_copies import CopyOutcome
 
-_FORMS_BYTES: Final = 1_048_576
+_BATCH_BYTES_THRESHOLD: Final = 1_048_576
 """Size of the versions in one request after which no further one joins. The node takes four times as much."""
 
 
@@ -58,11 +58,11 @@ class NewVersion:
     output: StartedOutput
     prepared: Any = None
     restricted: RestrictedTable | None = None
-    declared: DeclaredColumns = NOTHING
+    declared: DeclaredColumns = NO_DECLARED_COLUMNS
     staged: Any = None
     measured: MeasuredVersion | None = None
     problem: UnwritableError | None = None
-    became: OutputState = "not_made"
+    state: OutputState = "not_made"
     actuation: str = ""
     sidecar: bytes = b""
     copied: CopyOutcome | None = None
@@ -81,9 +81,9 @@ def stage_versions(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -
             storage.restore_version(version.slot, version.output.start.put_back)
     with storage.open_batch() as store:
         for version in versions:
-            for heading, key in version.output.sealed.items():
-                version.prepared = store.with_sealing(version.prepared, heading, key)
-            if version.permitted.asset in version.output.answer.salted:
+            for header, key in version.output.sealing_keys.items():
+                version.prepared = store.with_sealing(version.prepared, header, key)
+            if version.permitted.asset in version.output.response.salted:
                 version.prepared = store.with_salted_digest(version.prepared)
             version.staged = store.stage(version.slot, version.prepared)
 
@@ -102,8 +102,8 @@ def verify_staged_versions(storage: Storage[Any, Any], versions: Sequence[NewVer
 def record_and_commit(
     storage: Storage[Any, Any],
     versions: Sequence[NewVersion],
-    worked_ms: int,
-    promoted: Callable[[NewVersion], None],
+    elapsed_ms: int,
+    on_committed: Callable[[NewVersion], None],
 ) -> None:
     """Have the node record verified versions of one asset, and promote them. `promoted` is called with each.
 
@@ -116,10 +116,10 @@ def record_and_commit(
     """
     for version in versions:
         _send_subject_index(version)
-    recorded_count, batch_max = 0, 1 + STARTED_TOGETHER_MAX
+    recorded_count, batch_max = 0, 1 + ADDITIONAL_PARTITIONS_MAX
     try:
         while recorded_count < len(versions):
-            count = _record_batch(storage, versions[recorded_count : recorded_count + batch_max], worked_ms)
+            count = _record_batch(storage, versions[recorded_count : recorded_count + batch_max], elapsed_ms)
             recorded_count += count
             if count == 1:
                 # Either the node refuses the next version, and says why only if that version is sent alone,
@@ -128,9 +128,9 @@ def record_and_commit(
     except BaseException:
         with contextlib.suppress(FileError, StepError):
             # Only the first error is raised. The next reader or writer finishes recorded versions.
-            _commit_recorded_versions(storage, versions, promoted)
+            _commit_recorded_versions(storage, versions, on_committed)
         raise
-    _commit_recorded_versions(storage, versions, promoted)
+    _commit_recorded_versions(storage, versions, on_committed)
 
 
 def release_versions(storage: Storage[Any, Any], versions: Iterable[NewVersion]) -> None:
@@ -151,7 +151,7 @@ def _send_subject_index(version: NewVersion) -> None:
             version.problem = UnwritableError(CodedReason("subjects_not_indexed", message=message))
 
 
-def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], worked_ms: int) -> int:
+def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], elapsed_ms: int) -> int:
     """Have the node record the first version, and as many of the next as one request takes. Returns their number.
 
     A dry run records only the first version, as discarded. Raises `StepError` if the first version has a problem,
@@ -161,54 +161,54 @@ def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], wo
     output, asset = first.output, first.permitted.asset
     if first.problem is not None or first.measured is None:
         raise _discard_failed_version(storage, first)
-    if output.answer.way == "dry_run":
+    if output.response.way == "dry_run":
         try:
             first.actuation = output.record_discard(first.measured, CodedReason("dry_run"), passed=True)
         except NodeError as exc:
             raise translate_node_error(
-                WriteRefused, f"Cannot record the dry run of {asset}", exc, output.answer
+                WriteRefused, f"Cannot record the dry run of {asset}", exc, output.response
             ) from exc
-        first.became = "taken_away"
+        first.state = "taken_away"
         return 1
-    form, *also = select_request_batch(_iter_materialization_requests(versions, worked_ms))
-    asked = versions[: 1 + len(also)]
-    for version in asked:
-        version.became = "unanswered"
+    request, *other_requests = select_request_batch(_iter_materialization_requests(versions, elapsed_ms))
+    submitted = versions[: 1 + len(other_requests)]
+    for version in submitted:
+        version.state = "unanswered"
     try:
-        answer = output.client.record_materialization(
-            replace(form, also=also, partitioning=output.partitioning)
+        response = output.client.record_materialization(
+            replace(request, also=other_requests, partitioning=output.partitioning)
         )
     except NodeError as exc:
-        raise _handle_failed_request(asked, first.measured, exc) from exc
-    answers = (answer, *answer.also)
-    for version, recorded in zip(asked, answers, strict=False):
+        raise _handle_failed_request(submitted, first.measured, exc) from exc
+    responses = (response, *response.also)
+    for version, recorded in zip(submitted, responses, strict=False):
         version.actuation, version.sidecar = recorded.actuation, decode_base64_sidecar(recorded.sidecar)
-        version.became, version.not_shared = "not_in_place", answer.not_shared
-    for version in asked[len(answers) :]:
-        version.became = "not_made"
-    return len(answers)
+        version.state, version.not_shared = "not_in_place", response.not_shared
+    for version in submitted[len(responses) :]:
+        version.state = "not_made"
+    return len(responses)
 
 
 def _iter_materialization_requests(
-    versions: Iterable[NewVersion], worked_ms: int
+    versions: Iterable[NewVersion], elapsed_ms: int
 ) -> Iterator[MaterializationRequest]:
     for version in versions:
         if version.problem is not None or version.measured is None:
             return
-        yield version.output.build_materialization_request(version.measured, worked_ms, version.restricted)
+        yield version.output.build_materialization_request(version.measured, elapsed_ms, version.restricted)
 
 
 def _discard_failed_version(storage: Storage[Any, Any], version: NewVersion) -> StepError:
     """Discard a version that has a problem, and have the node record why. Returns the error for the step."""
-    problem, asset, answer = version.problem, version.permitted.asset, version.output.answer
+    problem, asset, response = version.problem, version.permitted.asset, version.output.response
     if problem is None:
         raise ValueError(f"{asset} was not verified")
     measured = storage.measure_staged(version.staged)
     # Before the node is asked: the version may hold what the permit withholds.
     storage.discard(version.staged)
-    version.became = "discarded"
+    version.state = "discarded"
     try:
-        with contextlib.suppress(*DENIED):
+        with contextlib.suppress(*DENIAL_ERRORS):
             version.output.record_discard(measured, problem.cause)
     except NodeError as exc:
         return translate_node_error(
@@ -216,80 +216,80 @@ def _discard_failed_version(storage: Storage[Any, Any], version: NewVersion) -> 
             f"The new version of {asset} was discarded: {as_sentence(problem)} The node could not record"
             " this",
             exc,
-            answer,
+            response,
         )
     text = (
         f"The new version of {asset} was discarded: {as_sentence(problem)} The previous version is unchanged."
     )
-    return WriteRefused(text, [problem.cause], answer)
+    return WriteRefused(text, [problem.cause], response)
 
 
 def _handle_failed_request(
-    asked: Sequence[NewVersion], measured: MeasuredVersion, error: NodeError
+    submitted: Sequence[NewVersion], measured: MeasuredVersion, error: NodeError
 ) -> StepError:
     """Note which versions have no record, and return the step's error. Versions that may have a record stay staged."""
-    output, asset = asked[0].output, asked[0].permitted.asset
+    output, asset = submitted[0].output, submitted[0].permitted.asset
     what = f"{asset} was not recorded, so the previous version is unchanged"
-    if isinstance(error, DENIED):
-        for version in asked:
-            version.became = "not_recorded"
+    if isinstance(error, DENIAL_ERRORS):
+        for version in submitted:
+            version.state = "not_recorded"
         with contextlib.suppress(NodeError):
             output.record_discard(measured, CodedReason(error.code, message=format_clause(error.message)))
     elif isinstance(error, NodeNotRunningError):
-        for version in asked[1:]:
-            version.became = "not_recorded"
+        for version in submitted[1:]:
+            version.state = "not_recorded"
     else:
         what = (
             f"Cannot confirm that {asset} was recorded (the next step that reads or writes it will check"
             " with the node)"
         )
-    return translate_node_error(WriteRefused, what, error, output.answer)
+    return translate_node_error(WriteRefused, what, error, output.response)
 
 
 def _commit_recorded_versions(
-    storage: Storage[Any, Any], versions: Sequence[NewVersion], promoted: Callable[[NewVersion], None]
+    storage: Storage[Any, Any], versions: Sequence[NewVersion], on_committed: Callable[[NewVersion], None]
 ) -> None:
     """Promote the recorded versions, discard dry runs and unrecorded versions, and leave unanswered versions staged.
 
     If a promotion or the callback `promoted` fails, the other versions go on, and the first error is raised at the end.
     """
-    in_place: list[NewVersion] = []
+    committed: list[NewVersion] = []
     failures: list[FileError | StepError] = []
     with storage.open_batch() as store:
         for version in versions:
-            if version.became in ("not_made", "not_recorded", "taken_away"):
+            if version.state in ("not_made", "not_recorded", "taken_away"):
                 store.discard(version.staged)
-            elif version.became == "not_in_place":
+            elif version.state == "not_in_place":
                 try:
                     store.commit_version(version.slot, version.staged, version.sidecar)
-                    in_place.append(version)
+                    committed.append(version)
                 except FileError as exc:
                     failures.append(exc)
-    for version in in_place:
-        version.became = (
-            "kept_apart" if is_isolated_folder(get_output_folder(version.output.answer)) else "promoted"
+    for version in committed:
+        version.state = (
+            "kept_apart" if is_isolated_folder(get_output_folder(version.output.response)) else "promoted"
         )
         try:
-            promoted(version)
+            on_committed(version)
         except (FileError, StepError) as exc:
             failures.append(exc)
     if failures:
         raise failures[0]
 
 
-def select_request_batch(forms: Iterable[MaterializationRequest]) -> list[MaterializationRequest]:
+def select_request_batch(requests: Iterable[MaterializationRequest]) -> list[MaterializationRequest]:
     """The first forms that fit into one request. The others are not even made, if `forms` makes them on demand."""
     batch: list[MaterializationRequest] = []
     size = 0
-    for form in islice(forms, 1 + STARTED_TOGETHER_MAX):
-        batch.append(form)
-        size += len(msgspec.json.encode(form))
-        if size > _FORMS_BYTES:
+    for request in islice(requests, 1 + ADDITIONAL_PARTITIONS_MAX):
+        batch.append(request)
+        size += len(msgspec.json.encode(request))
+        if size > _BATCH_BYTES_THRESHOLD:
             break
     return batch
 
 
-def record_stored_versions(versions: Sequence[NewVersion], worked_ms: int) -> None:
+def record_stored_versions(versions: Sequence[NewVersion], elapsed_ms: int) -> None:
     """Have the node record measured versions of one asset that are in their place already.
 
     Raises:
@@ -298,11 +298,13 @@ def record_stored_versions(versions: Sequence[NewVersion], worked_ms: int) -> No
     for version in versions:
         version.measured = version.measured and version.output.upload_subject_index(version.measured)
     while unrecorded := [version for version in versions if not version.actuation]:
-        form, *also = select_request_batch(_iter_materialization_requests(unrecorded, worked_ms))
-        output = unrecorded[0].output
-        answer = output.client.record_materialization(
-            replace(form, also=also, partitioning=output.partitioning)
+        request, *other_requests = select_request_batch(
+            _iter_materialization_requests(unrecorded, elapsed_ms)
         )
-        for version, recorded in zip(unrecorded, (answer, *answer.also), strict=False):
-            version.actuation, version.became = recorded.actuation, "promoted"
-            version.not_shared = answer.not_shared
+        output = unrecorded[0].output
+        response = output.client.record_materialization(
+            replace(request, also=other_requests, partitioning=output.partitioning)
+        )
+        for version, recorded in zip(unrecorded, (response, *response.also), strict=False):
+            version.actuation, version.state = recorded.actuation, "promoted"
+            version.not_shared = response.not_shared

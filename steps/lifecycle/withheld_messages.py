@@ -13,7 +13,7 @@ from comity.protocol.decision_inputs.value_obligations import (
     resolve_obligation_columns,
 )
 from comity.protocol.serialization.name_escaping import escape_column_for_rule, quote_asset_for_shell
-from comity.steps.enforcement.column_names import any_case
+from comity.steps.enforcement.column_names import fold_case
 from comity.steps.enforcement.export_checks import find_undecided_columns, format_column_names
 from comity.steps.enforcement.obligations import MIN_GROUP_ROWS, has_person_count_obligation
 from comity.steps.lifecycle.versions import NewVersion
@@ -21,25 +21,25 @@ from comity.steps.lifecycle.versions import NewVersion
 
 def _describe_masking(version: NewVersion) -> Iterator[str]:
     withheld = version.restricted.columns_withheld if version.restricted is not None else ()
-    dropped = set(map(any_case, withheld))
-    for term in version.permitted.obligations:
-        if term.code not in REPLACEMENTS:
+    dropped = set(map(fold_case, withheld))
+    for obligation in version.permitted.obligations:
+        if obligation.code not in REPLACEMENTS:
             continue
-        columns = resolve_obligation_columns(term.parameters)
-        kept = [name for name in columns if any_case(name) not in dropped]
+        columns = resolve_obligation_columns(obligation.parameters)
+        kept = [name for name in columns if fold_case(name) not in dropped]
         if kept == columns:
-            yield term.message
+            yield obligation.message
         else:
             phrases = (
-                describe_value_obligation(term.code, parameters)
-                for parameters in expand_class_to_columns(term.parameters, kept)
+                describe_value_obligation(obligation.code, parameters)
+                for parameters in expand_class_to_columns(obligation.parameters, kept)
             )
             yield from (phrase if phrase.isprintable() else repr(phrase) for phrase in phrases)
 
 
 def _can_group_be_one_person(version: NewVersion) -> bool:
     """Whether the permit's minimum for groups counts rows instead of persons, in a table that has subjects."""
-    has_minimum = any(term.code == MIN_GROUP_ROWS for term in version.permitted.obligations)
+    has_minimum = any(obligation.code == MIN_GROUP_ROWS for obligation in version.permitted.obligations)
     if not has_minimum or has_person_count_obligation(version.permitted):
         return False
     return bool(version.measured and version.measured.index)
@@ -49,7 +49,7 @@ def iter_withheld_log_messages(name: str, versions: Iterable[NewVersion]) -> Ite
     """Yield a log level and a sentence for each change to the partitions of one asset. No sentence shows a value."""
     undeclared, withheld = set[str](), set[str]()
     unlisted: dict[str, ExportTerms | None] = {}
-    rows, subject, typed = 0, "", quote_asset_for_shell(name)
+    rows, subject, cli_name = 0, "", quote_asset_for_shell(name)
     changes: dict[str, None] = {}
     for version in versions:
         permitted = version.permitted
@@ -58,44 +58,44 @@ def iter_withheld_log_messages(name: str, versions: Iterable[NewVersion]) -> Ite
             subject = escape_column_for_rule(version.declared.subject) or "COLUMN"
         if version.restricted is not None:
             rows += version.restricted.rows_withheld
-            gone = version.restricted.columns_withheld
-            unlisted |= dict.fromkeys(find_undecided_columns(gone, permitted), permitted.export)
-            (undeclared if permitted.all_columns else withheld).update(set(gone) - unlisted.keys())
+            removed = version.restricted.columns_withheld
+            unlisted |= dict.fromkeys(find_undecided_columns(removed, permitted), permitted.export)
+            (undeclared if permitted.all_columns else withheld).update(set(removed) - unlisted.keys())
     for change in changes:
         yield (
             logging.INFO,
-            f"The permit for {name} required Comity to {change}. To see the rule, run `comity why {typed}`.",
+            f"The permit for {name} required Comity to {change}. To see the rule, run `comity why {cli_name}`.",
         )
     if subject:
-        sentence = (
+        message = (
             f"{name} has a subject column, but min_group_rows counts rows, so a group could consist of a"
             f" single person. Add `distinct={subject}` to the rule."
         )
-        yield logging.WARNING, sentence
+        yield logging.WARNING, message
     if export := next(iter(unlisted.values()), None):
-        sentence = (
+        message = (
             f"{name} was written without the following columns, which are not in its `keep` allowlist:"
             f" {format_column_names(list(unlisted))}. To review them,"
             f" run {export.format_review_commands(list(unlisted))}."
         )
-        yield logging.WARNING, sentence
+        yield logging.WARNING, message
     if undeclared:
-        sentence = (
+        message = (
             f"{name} was written without the following columns: {', '.join(sorted(undeclared))}. The permit"
             " does not cover them, because neither the asset's definition nor the policy lists them. To"
             " keep them, declare them in the asset's definition, or add them to `columns` in its policy"
             " entry."
         )
-        yield logging.WARNING, sentence
+        yield logging.WARNING, message
     if withheld:
-        sentence = (
+        message = (
             f"{name} was written without the following columns, which its permit does not allow:"
-            f" {format_column_names(sorted(withheld))}. To see the rule, run `comity why {typed}`."
+            f" {format_column_names(sorted(withheld))}. To see the rule, run `comity why {cli_name}`."
         )
-        yield logging.INFO, sentence
+        yield logging.INFO, message
     if rows:
-        sentence = (
+        message = (
             f"{'1 row was' if rows == 1 else f'{rows} rows were'} filtered out of {name}, as its permit"
-            f" requires. For details, run `comity withheld {typed}`."
+            f" requires. For details, run `comity withheld {cli_name}`."
         )
-        yield logging.INFO, sentence
+        yield logging.INFO, message

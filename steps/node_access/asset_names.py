@@ -26,18 +26,18 @@ from comity.steps.storage.disk.asset_folder import (
 )
 from comity.steps.storage.interfaces import describe_asset_partition
 
-_SHOWN_MAX: Final = 80
-_SOMEBODY: Final = "a.example"
+_DISPLAYED_CHARS_MAX: Final = 80
+_PLACEHOLDER_MEMBER: Final = "a.example"
 """Stands for the member when the name of an own asset is checked as a whole id."""
 
 
 def explain_invalid_asset_name(asset: str, governed: GovernedAssets | None) -> str:
     """Why a name is no asset's, or differs only in capitals from one that policy covers; empty if it is right."""
     try:
-        msgspec.convert(AssetName.from_user_input(asset, _SOMEBODY).id, AssetId)
+        msgspec.convert(AssetName.from_user_input(asset, _PLACEHOLDER_MEMBER).id, AssetId)
     except msgspec.ValidationError:
         return (
-            f"Invalid asset name {asset[:_SHOWN_MAX]!r}. Specify your organization's assets by path, such as"
+            f"Invalid asset name {asset[:_DISPLAYED_CHARS_MAX]!r}. Specify your organization's assets by path, such as"
             " 'released' or 'study/released'. Prefix a partner's asset with the member name, such as"
             " 'clinic-north.example/released'."
         )
@@ -60,27 +60,29 @@ def explain_file_asset_mismatch(
 
     Records that cannot be read are a problem only for an input that no policy covers: the node refuses the others.
     """
-    places = [file]
+    candidate_paths = [file]
     if is_input:
         # Its records may be lost, and those of its earlier versions still there.
         with contextlib.suppress(OSError):
-            places += reversed(list_earlier_versions(file))
-    recorded = next((place for place in places if os.path.lexists(get_sidecar_path(place))), None)
-    if recorded is None:
+            candidate_paths += reversed(list_earlier_versions(file))
+    recorded_path = next((path for path in candidate_paths if os.path.lexists(get_sidecar_path(path))), None)
+    if recorded_path is None:
         return ""
-    beside, body = get_sidecar_path(recorded), read_materialization_record(recorded)
+    sidecar, body = get_sidecar_path(recorded_path), read_materialization_record(recorded_path)
     if body is None:
         is_covered = governed is None or governed.is_any_enforced([name])
         if is_covered or not is_input:
             return ""
-        return f"Cannot read {beside}. Restore it, or regenerate the file."
-    asset, stored = escape_asset_name(name), AssetName.from_id(body.asset)
+        return f"Cannot read {sidecar}. Restore it, or regenerate the file."
+    asset, recorded_name = escape_asset_name(name), AssetName.from_id(body.asset)
     members = _get_own_namespaces(governed)
-    is_same = asset == body.asset or (asset == stored.path and (stored.member in members or "" in members))
+    is_same = asset == body.asset or (
+        asset == recorded_name.path and (recorded_name.member in members or "" in members)
+    )
     if is_same and partition == body.partition:
         return ""
     return (
-        f"According to its sidecar ({beside}),"
+        f"According to its sidecar ({sidecar}),"
         f" this file contains {describe_asset_partition(body.asset, body.partition)}."
         " Correct `asset`, `partition`, or `file`."
     )

@@ -39,7 +39,7 @@ ATTESTER_VARIABLE: Final = "COMITY_ATTESTER"
 `nitro:PROGRAM`."""
 CERTIFICATE_VARIABLE: Final = "COMITY_TPM_CERTIFICATE"
 """Environment variable: the path to the TPM's endorsement certificate, in DER or PEM format."""
-ANSWER_S: Final = 5.0
+VOTE_WAIT_S: Final = 5.0
 """Longest wait for the votes on new evidence."""
 
 
@@ -51,16 +51,16 @@ class DeviceFailedError(NodeError):
 
 def get_configured_device() -> AttestationDevice | None:
     """The device that `COMITY_ATTESTER` names. An unknown kind raises `ConfigError`."""
-    named = os.environ.get(ATTESTER_VARIABLE, "").strip()
-    if named in ("", "software"):
+    attester = os.environ.get(ATTESTER_VARIABLE, "").strip()
+    if attester in ("", "software"):
         return None
     from comity.steps.evidence.devices import parse_attester
 
-    return parse_attester(named, os.environ.get(CERTIFICATE_VARIABLE, ""))
+    return parse_attester(attester, os.environ.get(CERTIFICATE_VARIABLE, ""))
 
 
 def with_device_kind(context: StepMeasurement) -> StepMeasurement:
-    """Raises: ConfigError: as `own_device`."""
+    """Raises: ConfigError: as `get_configured_device`."""
     device = get_configured_device()
     return context if device is None else replace(context, device=device.kind)
 
@@ -71,29 +71,29 @@ class AttestingClient(NodeClient):
     _context: StepMeasurement | None = None
     _device: AttestationDevice | None = None
     _key: SigningKey | None = None
-    _form: StepRequest | None = None
+    _step_request: StepRequest | None = None
 
     def submit_step(self, form: StepRequest) -> StepResponse:
-        """Raises: ConfigError: as `own_device`. NodeError: of the device or of the node."""
-        self._form, self._context, self._device = form, form.context, get_configured_device()
+        """Raises: ConfigError: as `get_configured_device`. NodeError: of the device or of the node."""
+        self._step_request, self._context, self._device = form, form.context, get_configured_device()
         if form.context is None or self._device is None:
             return super().submit_step(form)
         from nacl.signing import SigningKey
 
         self._context = replace(form.context, device=self._device.kind)
         self._key = self._key or SigningKey.generate()
-        answer = super().submit_step(replace(form, context=self._context, wait_s=0.0))
-        if not answer.intent or answer.outcome == "refuse":
-            return answer
-        self._attest(answer.intent, self._context)
-        return super().get_step(answer.intent, max(form.wait_s, ANSWER_S))
+        response = super().submit_step(replace(form, context=self._context, wait_s=0.0))
+        if not response.intent or response.outcome == "refuse":
+            return response
+        self._attest(response.intent, self._context)
+        return super().get_step(response.intent, max(form.wait_s, VOTE_WAIT_S))
 
     def get_step(self, intent: str, wait_s: float = 0.0) -> StepResponse:
-        answer = super().get_step(intent, wait_s)
-        if not answer.attest or self._context is None:
-            return answer
+        response = super().get_step(intent, wait_s)
+        if not response.attest or self._context is None:
+            return response
         self._attest(intent, self._context)
-        return super().get_step(intent, min(wait_s, ANSWER_S))
+        return super().get_step(intent, min(wait_s, VOTE_WAIT_S))
 
     def record_materialization(self, form: MaterializationRequest) -> MaterializationResponse:
         return super().record_materialization(self._sign_materialization(form))
@@ -102,37 +102,48 @@ class AttestingClient(NodeClient):
         """The signature of the attested context over a statement; empty if no device attests this process."""
         return self._key.sign(statement).signature if self._key is not None else b""
 
-    def _sign_materialization(self, form: MaterializationRequest) -> MaterializationRequest:
+    def _sign_materialization(self, request: MaterializationRequest) -> MaterializationRequest:
         if self._key is None:
-            return form
+            return request
         statement = encode_output_statement(
-            form.asset, form.partition, bytes.fromhex(form.digest), form.size, form.bound_by
+            request.asset, request.partition, bytes.fromhex(request.digest), request.size, request.bound_by
         )
         return replace(
-            form,
+            request,
             signature=self._key.sign(statement).signature,
-            also=list(map(self._sign_materialization, form.also)),
+            also=list(map(self._sign_materialization, request.also)),
         )
 
     def _attest(self, intent: str, context: StepMeasurement) -> None:
         """Give evidence in each coalition that decides on the step."""
         device, key = self._device, bytes(self._key.verify_key) if self._key is not None else b""
-        code = self._form.sources if self._form is not None else None
+        step_sources = self._step_request.sources if self._step_request is not None else None
         digests = (
-            {digest.hex() for digest in code.compute_digests(code.assets).values()} if code else set[str]()
+            {digest.hex() for digest in step_sources.compute_digests(step_sources.assets).values()}
+            if step_sources
+            else set[str]()
         )
         try:
-            asked = ChallengesRequest(intent, *(device.get_identity() if device is not None else ()))
-            for request in self._post("/v1/challenges", asked, list[CoalitionChallenges]):
-                named, node_key = bytes.fromhex(request.intent), bytes.fromhex(request.node_key)
-                answered = [bytes.fromhex(challenge) for challenge in request.challenges]
-                sources = sorted(digests.intersection(request.sources))
-                measured = context.to_context_measurement(map(bytes.fromhex, sources))
-                binding = compute_evidence_binding(named, node_key, key, measured, answered)
-                quoted = (
-                    encode(device.generate_quote(binding, request.wrapped)) if device is not None else b""
+            challenges_request = ChallengesRequest(
+                intent, *(device.get_identity() if device is not None else ())
+            )
+            for challenge_set in self._post("/v1/challenges", challenges_request, list[CoalitionChallenges]):
+                intent_id, node_key = (
+                    bytes.fromhex(challenge_set.intent),
+                    bytes.fromhex(challenge_set.node_key),
                 )
-                form = EvidenceRequest(request.intent, context, request.challenges, key, quoted, sources)
-                self._post("/v1/evidence", form, EvidenceResponse)
+                challenges = [bytes.fromhex(challenge) for challenge in challenge_set.challenges]
+                sources = sorted(digests.intersection(challenge_set.sources))
+                measurement = context.to_context_measurement(map(bytes.fromhex, sources))
+                binding = compute_evidence_binding(intent_id, node_key, key, measurement, challenges)
+                evidence = (
+                    encode(device.generate_quote(binding, challenge_set.wrapped))
+                    if device is not None
+                    else b""
+                )
+                evidence_request = EvidenceRequest(
+                    challenge_set.intent, context, challenge_set.challenges, key, evidence, sources
+                )
+                self._post("/v1/evidence", evidence_request, EvidenceResponse)
         except ConfigError as exc:
             raise DeviceFailedError(str(exc)) from exc

@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from comity.node.client import NodeClient, NodeError, WorkerAccess
-from comity.node.client.audit_mode_file import EVERYTHING, AuditModePatterns, read_audit_mode_patterns
+from comity.node.client.audit_mode_file import ALL_ASSETS_PATTERN, AuditModePatterns, read_audit_mode_patterns
 from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import matches_pattern
@@ -29,7 +29,7 @@ GOVERNED_FILE: Final = "governed.json"
 """File in the node's home. The node writes it when it starts and when policy changes."""
 BYTES_MAX: Final = 2_097_152
 """Some ten thousand patterns of policies, and as many of audit mode."""
-_SIGNS_OF_A_PAST: Final = ("store.sqlite3", "restored.json")
+_EXISTING_LOG_MARKERS: Final = ("store.sqlite3", "restored.json")
 """Files which show that a node without a list has a log. A restored home has no list until its node starts."""
 WORKER_WAIT_S: Final = 60.0
 """Longest wait of a worker for the list. A function may have done its work before somebody asks for it."""
@@ -58,10 +58,10 @@ class GovernedAssets:
             for pattern in self.patterns
         )
 
-    def is_enforced_for_step(self, outputs: Iterable[str], origins: Iterable[str]) -> bool:
+    def is_enforced_for_step(self, outputs: Iterable[str], upstream_assets: Iterable[str]) -> bool:
         """Whether policy is enforced for an output or an origin of a step. Never, if all outputs are in audit mode."""
         assets = set(outputs)
-        return not self.are_all_in_audit_mode(assets) and self.is_any_enforced(assets.union(origins))
+        return not self.are_all_in_audit_mode(assets) and self.is_any_enforced(assets.union(upstream_assets))
 
     def are_all_in_audit_mode(self, outputs: Iterable[str]) -> bool:
         """Whether a step has outputs, and all of them are in audit mode."""
@@ -86,18 +86,18 @@ def read_governed_assets(home: NodeLocation | None) -> GovernedAssets | None:
         return _fetch_for_worker(home)
     if isinstance(home, LocalNode):
         if not home.ruled:
-            return GovernedAssets("", [EVERYTHING], observed=AuditModePatterns((EVERYTHING,)))
+            return GovernedAssets("", [ALL_ASSETS_PATTERN], observed=AuditModePatterns((ALL_ASSETS_PATTERN,)))
         if home.read_active_digest() != home.compute_rules_digest():
             # The node has not taken the present rules, so any asset may be governed.
-            return GovernedAssets("", [EVERYTHING])
+            return GovernedAssets("", [ALL_ASSETS_PATTERN])
         home = home.home
     path, observed = home / GOVERNED_FILE, read_audit_mode_patterns(home)
     try:
         with path.open("rb") as file:
             data = file.read(BYTES_MAX + 1)
     except FileNotFoundError:
-        is_first_day = observed.patterns and not any((home / name).exists() for name in _SIGNS_OF_A_PAST)
-        return GovernedAssets("", [EVERYTHING], observed=observed) if is_first_day else None
+        is_new_node = observed.patterns and not any((home / name).exists() for name in _EXISTING_LOG_MARKERS)
+        return GovernedAssets("", [ALL_ASSETS_PATTERN], observed=observed) if is_new_node else None
     except OSError as exc:
         raise ConfigError(f"Cannot read {path}: {exc.strerror}") from exc
     if len(data) > BYTES_MAX:
@@ -111,13 +111,15 @@ def read_governed_assets(home: NodeLocation | None) -> GovernedAssets | None:
     )
 
 
-def may_be_governed(home: NodeLocation | None, outputs: Iterable[str], origins: Iterable[str]) -> bool:
+def may_be_governed(
+    home: NodeLocation | None, outputs: Iterable[str], upstream_assets: Iterable[str]
+) -> bool:
     """Whether a policy may cover a step, as in `concerns`. Only the node's own list can rule that out."""
     try:
         governed = read_governed_assets(home)
     except ConfigError:
         return True
-    return governed is None or governed.is_enforced_for_step(outputs, origins)
+    return governed is None or governed.is_enforced_for_step(outputs, upstream_assets)
 
 
 def _fetch_for_worker(access: WorkerAccess) -> GovernedAssets:
@@ -128,7 +130,7 @@ def _fetch_for_worker(access: WorkerAccess) -> GovernedAssets:
 
 
 def fetch_governed_assets(client: NodeClient) -> GovernedAssets:
-    form = client.get_governed_assets()
+    response = client.get_governed_assets()
     return GovernedAssets(
-        form.member, form.patterns, form.namespaces, AuditModePatterns(tuple(form.observed))
+        response.member, response.patterns, response.namespaces, AuditModePatterns(tuple(response.observed))
     )

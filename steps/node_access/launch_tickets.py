@@ -18,7 +18,7 @@ from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import BODY_BYTES_MAX
 from comity.steps.node_access.node_location import NodeLocation
-from comity.steps.node_access.preview_selection import PREVIEW, detect_preview, require_nonempty_if_set
+from comity.steps.node_access.preview_selection import PREVIEW_PREFIX, detect_preview, require_nonempty_if_set
 
 TICKET_VARIABLE: Final = "COMITY_TICKET"
 """Environment variable: the path to a launch ticket that authorizes the runs in this process."""
@@ -53,24 +53,27 @@ class Requester:
 
 
 def resolve_requester(
-    credential: str, requester: Requester | None, ticket: Path | str | None, place: NodeLocation | None
+    credential: str,
+    requester: Requester | None,
+    ticket: Path | str | None,
+    node_location: NodeLocation | None,
 ) -> tuple[str, Requester | None]:
     """The credential and the requester of all runs. In a preview nobody has other rights than those of the preview."""
-    if isinstance(place, LocalNode):
+    if isinstance(node_location, LocalNode):
         # It knows no credential but its own.
         return "", None
-    chosen = detect_preview(os.environ) or credential
-    if chosen.startswith(PREVIEW):
-        return chosen, None
+    effective_credential = detect_preview(os.environ) or credential
+    if effective_credential.startswith(PREVIEW_PREFIX):
+        return effective_credential, None
     return credential, requester if requester is not None else _build_ticket_file_requester(ticket)
 
 
 def _build_ticket_file_requester(ticket: Path | str | None) -> Requester | None:
     if ticket is None:
         require_nonempty_if_set(os.environ, TICKET_VARIABLE, "to run without a launch ticket")
-    named = str(ticket) if ticket is not None else os.environ.get(TICKET_VARIABLE, "")
+    ticket_path = str(ticket) if ticket is not None else os.environ.get(TICKET_VARIABLE, "")
     # The ticket names its credential.
-    return Requester(credential="", sign_ticket=_TicketFileReader(Path(named))) if named else None
+    return Requester(credential="", sign_ticket=_TicketFileReader(Path(ticket_path))) if ticket_path else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +102,6 @@ def encode_ticket(ticket: bytes) -> str:
 
 def select_credential_or_ticket(credential: str, ticket: str) -> tuple[str, str]:
     """The credential and the ticket for a request to the node. A ticket brings its credential; a preview has none."""
-    if credential.startswith(PREVIEW):
+    if credential.startswith(PREVIEW_PREFIX):
         return credential, ""
     return ("", ticket) if ticket else (credential, "")

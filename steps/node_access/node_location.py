@@ -31,9 +31,9 @@ from comity.steps.storage.disk.local_paths import parse_local_path
 
 NodeLocation: TypeAlias = Path | WorkerAccess | LocalNode
 
-TEXT_BYTES_MAX: Final = 1_048_576
+POLICY_FILE_BYTES_MAX: Final = 1_048_576
 """The longest file of a policy that a node reads."""
-NO_NODE: Final = (
+NO_NODE_MESSAGE: Final = (
     f"No node is configured. Set {HOME_VARIABLE} to your organization's node directory or, on a worker, set"
     f" the variables that `comity worker issue` prints. For local development, set {LOCAL_VARIABLE}=1 to"
     " start a local node."
@@ -51,29 +51,29 @@ def find_configured_node(home: Path | str | None = None) -> NodeLocation | None:
     access = read_worker_access()
     if access is not None:
         return access
-    named = os.environ.get(HOME_VARIABLE, "")
-    return Path(named) if named else None
+    home_path = os.environ.get(HOME_VARIABLE, "")
+    return Path(home_path) if home_path else None
 
 
-def resolve_project_node(home: Path | str | None, code: Path, *, notebook: bool) -> NodeLocation | None:
+def resolve_project_node(home: Path | str | None, code_dir: Path, *, notebook: bool) -> NodeLocation | None:
     """The node of the project in the folder `code`: a named node, or a local one. None if another node may be meant.
 
     Raises:
-        ConfigError: as `node_place`, or the home is no place on this machine.
+        ConfigError: as `find_configured_node`, or the home is no place on this machine.
     """
-    place = find_configured_node(home) or (
-        find_local_node_for_code(code) if should_use_local_node(notebook=notebook) else None
+    location = find_configured_node(home) or (
+        find_local_node_for_code(code_dir) if should_use_local_node(notebook=notebook) else None
     )
-    if isinstance(place, WorkerAccess):
+    if isinstance(location, WorkerAccess):
         # A wrong variable is reported now, and not by the first step.
-        place.parse_address()
-    return Path(parse_local_path("home", place)) if isinstance(place, Path) else place
+        location.parse_address()
+    return Path(parse_local_path("home", location)) if isinstance(location, Path) else location
 
 
-def read_project_policies(code: Path) -> list[ProjectPolicyFiles]:
+def read_project_policies(code_dir: Path) -> list[ProjectPolicyFiles]:
     """The policies of the project with some code, as its files are now."""
     try:
-        project = find_local_node_for_code(code).project
+        project = find_local_node_for_code(code_dir).project
         paths = sorted(project.glob(f"{RULES_FOLDER}/{POLICY_FILE}"))
         paths += sorted(project.glob(f"{RULES_FOLDER}/*/{POLICY_FILE}"))
     except OSError:
@@ -86,7 +86,7 @@ def _read_policy_files(project: Path, policy: Path) -> ProjectPolicyFiles:
 
     def read_file(path: Path) -> str:
         with contextlib.suppress(OSError, ValueError):
-            if (project / path).is_file() and (project / path).stat().st_size <= TEXT_BYTES_MAX:
+            if (project / path).is_file() and (project / path).stat().st_size <= POLICY_FILE_BYTES_MAX:
                 files[str(path)] = (project / path).read_bytes().decode()
                 times.append(int((project / path).stat().st_mtime))
         return files.get(str(path), "")
@@ -110,33 +110,35 @@ def _list_referenced_files(policy: str) -> tuple[str, ...]:
 def should_use_local_node(*, notebook: bool = False) -> bool:
     """Whether a project whose options name no node gets a local node."""
     # An empty variable is usually one that could not be filled.
-    is_named = any(name in os.environ for name in (HOME_VARIABLE, *WORKER_VARIABLES))
-    return not is_named and is_development(os.environ, notebook=notebook)
+    is_configured = any(name in os.environ for name in (HOME_VARIABLE, *WORKER_VARIABLES))
+    return not is_configured and is_development(os.environ, notebook=notebook)
 
 
 def _explain_no_local_node() -> str:
     """Name the variable that keeps a local node from starting, if somebody has asked for one."""
     if os.environ.get(LOCAL_VARIABLE) != "1":
         return ""
-    set_here = [name for name in (HOME_VARIABLE, *WORKER_VARIABLES) if name in os.environ]
-    set_here += [LAUNCHED_VARIABLE] if os.environ.get(LAUNCHED_VARIABLE) else []
+    set_variables = [name for name in (HOME_VARIABLE, *WORKER_VARIABLES) if name in os.environ]
+    set_variables += [LAUNCHED_VARIABLE] if os.environ.get(LAUNCHED_VARIABLE) else []
     return (
-        f" In this environment, no local node is started, because {set_here[0]} is set." if set_here else ""
+        f" In this environment, no local node is started, because {set_variables[0]} is set."
+        if set_variables
+        else ""
     )
 
 
-def create_node_client(place: NodeLocation | None, timeout_s: float = TIMEOUT_S) -> NodeClient:
+def create_node_client(location: NodeLocation | None, timeout_s: float = TIMEOUT_S) -> NodeClient:
     """A client of the node. A worker waits longer for an answer, because there is a network in between.
 
     Raises:
         ConfigError: no node is named, its token cannot be read, a worker's variable is not what it has to be, or a
             local node does not start.
     """
-    if place is None:
-        raise ConfigError(NO_NODE + _explain_no_local_node())
-    if isinstance(place, WorkerAccess):
-        return NodeClient.from_worker_access(place, max(timeout_s, WORKER_TIMEOUT_S))
-    if isinstance(place, LocalNode):
-        place.start()
-        place = place.home
-    return NodeClient.from_directory(place, timeout_s=timeout_s)
+    if location is None:
+        raise ConfigError(NO_NODE_MESSAGE + _explain_no_local_node())
+    if isinstance(location, WorkerAccess):
+        return NodeClient.from_worker_access(location, max(timeout_s, WORKER_TIMEOUT_S))
+    if isinstance(location, LocalNode):
+        location.start()
+        location = location.home
+    return NodeClient.from_directory(location, timeout_s=timeout_s)

@@ -17,11 +17,11 @@ from comity.protocol.serialization.identifiers import Realm
 
 PREVIEW_VARIABLE: Final = "COMITY_PREVIEW"
 """Environment variable: the name of a preview environment, such as `pr-12`, to run steps in instead of production."""
-PREVIEW: Final = "preview/"
-IS_BRANCH: Final = "DAGSTER_CLOUD_IS_BRANCH_DEPLOYMENT"
+PREVIEW_PREFIX: Final = "preview/"
+IS_BRANCH_VARIABLE: Final = "DAGSTER_CLOUD_IS_BRANCH_DEPLOYMENT"
 """Dagster+ sets these variables in each branch deployment. This one is then 1."""
-PULL_REQUEST: Final = "DAGSTER_CLOUD_PULL_REQUEST_ID"
-BRANCH: Final = "DAGSTER_CLOUD_GIT_BRANCH"
+PULL_REQUEST_VARIABLE: Final = "DAGSTER_CLOUD_PULL_REQUEST_ID"
+BRANCH_VARIABLE: Final = "DAGSTER_CLOUD_GIT_BRANCH"
 NAME_CHARS_MAX: Final = 100
 """Characters of a preview's name that are taken from a branch."""
 
@@ -40,15 +40,15 @@ def detect_preview(environment: Mapping[str, str]) -> str:
         require_nonempty_if_set(environment, PREVIEW_VARIABLE, "to run in production")
         return ""
     if not name:
-        number, branch = environment.get(PULL_REQUEST, ""), environment.get(BRANCH, "")
-        named = f"pr-{number}" if number else branch
-        name = re.sub(r"[^a-z0-9]+", "-", named.lower())[:NAME_CHARS_MAX].strip("-")
+        number, branch = environment.get(PULL_REQUEST_VARIABLE, ""), environment.get(BRANCH_VARIABLE, "")
+        raw_name = f"pr-{number}" if number else branch
+        name = re.sub(r"[^a-z0-9]+", "-", raw_name.lower())[:NAME_CHARS_MAX].strip("-")
     return parse_preview(name, PREVIEW_VARIABLE)
 
 
 def parse_preview(name: str, source: str) -> str:
     """Convert a name such as `pr-12` to `preview/pr-12`. Raise `ConfigError`, mentioning `source`, if it is invalid."""
-    realm = f"{PREVIEW}{name}"
+    realm = f"{PREVIEW_PREFIX}{name}"
     try:
         return msgspec.convert(realm, Realm)
     except msgspec.ValidationError as exc:
@@ -58,12 +58,12 @@ def parse_preview(name: str, source: str) -> str:
         ) from exc
 
 
-def require_nonempty_if_set(environment: Mapping[str, str], variable: str, unset: str) -> None:
+def require_nonempty_if_set(environment: Mapping[str, str], variable: str, reason_to_unset: str) -> None:
     """Raise `ConfigError` if a variable is set and empty. `unset` says why somebody would remove the variable."""
     if environment.get(variable) == "":
-        raise ConfigError(f"{variable} is set but empty. Give it a value, or unset it {unset}.")
+        raise ConfigError(f"{variable} is set but empty. Give it a value, or unset it {reason_to_unset}.")
 
 
 def is_branch_deployment(environment: Mapping[str, str]) -> bool:
     """Whether Dagster+ runs a process for a branch."""
-    return environment.get(IS_BRANCH, "") not in ("", "0")
+    return environment.get(IS_BRANCH_VARIABLE, "") not in ("", "0")

@@ -22,12 +22,12 @@ from comity.node.client import (
     NodeTimeoutError,
     NodeUnreachableError,
 )
-from comity.node.client.node_client import ANSWER_BYTES_MAX
+from comity.node.client.node_client import RESPONSE_BYTES_MAX
 from comity.steps.node_access.attesting_client import AttestingClient
 
 NODE_WAIT_S_MIN: Final = 60.0
 """Shortest time that the finished outputs of a command or a block wait for a node that is not running."""
-PAUSE_S: Final = 0.5
+RETRY_INTERVAL_S: Final = 0.5
 """Pause between two attempts to connect. A refused connection is cheap."""
 
 
@@ -47,31 +47,31 @@ class RetryingClient(AttestingClient):
     ) -> None:
         super().__init__(client.socket_path, client._token, client.timeout_s)  # noqa: SLF001  # of the base class
         self._address, self._coalition = client._address, client._coalition  # noqa: SLF001
-        self._token_file, self._local = client._token_file, client._local  # noqa: SLF001
+        self._token_file, self._local_node = client._token_file, client._local_node  # noqa: SLF001
         self._wait_s = wait_s
         self.clock = clock
         self.pause = pause
-        self._say_early = say
-        self._say: Callable[[str], None] | None = None
-        self._missed_at: float | None = None
+        self._notify_early = say
+        self._notify: Callable[[str], None] | None = None
+        self._outage_started_at: float | None = None
         self._warned: set[str] = set()
 
-    def enable_retries(self, say: Callable[[str], None]) -> None:
+    def enable_retries(self, notify: Callable[[str], None]) -> None:
         """From now on wait for the node, and tell `say` about it."""
-        self._say = say
+        self._notify = notify
 
     def warn(self, text: str) -> None:
         """Tell the people who run the work of something that does not stop it."""
-        (self._say_early or logging.getLogger("comity").warning)(f"Comity: {text}")
+        (self._notify_early or logging.getLogger("comity").warning)(f"Comity: {text}")
 
     def record_materialization(self, form: MaterializationRequest) -> MaterializationResponse:
         """Record a result, and log each of the node's warnings once, however many partitions the step has."""
-        answer = super().record_materialization(form)
-        for text in answer.warnings:
+        response = super().record_materialization(form)
+        for text in response.warnings:
             if text not in self._warned:
                 self._warned.add(text)
                 self.warn(text)
-        return answer
+        return response
 
     def _request_bytes(
         self,
@@ -79,44 +79,46 @@ class RetryingClient(AttestingClient):
         path: str,
         body: bytes | None,
         wait_s: float = 0.0,
-        bytes_max: int = ANSWER_BYTES_MAX,
-        repeats_s: float | None = None,
+        bytes_max: int = RESPONSE_BYTES_MAX,
+        first_sent_ago_s: float | None = None,
     ) -> bytes:
         sent_at: float | None = None
         while True:
-            began = self.clock()
+            started_at = self.clock()
             if sent_at is not None:
-                repeats_s = began - sent_at
+                first_sent_ago_s = started_at - sent_at
             try:
-                answer = super()._request_bytes(method, path, body, wait_s, bytes_max, repeats_s)
+                response = super()._request_bytes(method, path, body, wait_s, bytes_max, first_sent_ago_s)
             except NodeNotRunningError as exc:
                 self._wait_before_retry(exc)
             except (NodeUnreachableError, InvalidResponseError) as exc:
                 if isinstance(exc, NodeTimeoutError) and not self.is_worker:
                     raise
                 # The request may have arrived.
-                sent_at = began if sent_at is None else sent_at
+                sent_at = started_at if sent_at is None else sent_at
                 self._wait_before_retry(exc)
             else:
-                self._missed_at = None
-                return answer
+                self._outage_started_at = None
+                return response
 
-    def _wait_before_retry(self, missed: NodeError) -> None:
+    def _wait_before_retry(self, error: NodeError) -> None:
         """Pause before a retry. Raise `missed` if this client does not wait yet, or the outage has lasted `wait_s`."""
-        if self._say is None and not self.is_worker:
-            raise missed
+        if self._notify is None and not self.is_worker:
+            raise error
         now = self.clock()
-        if self._missed_at is None:
-            self._missed_at = now
-            if self._wait_s > 0 and self._say is not None:
-                self._say(
-                    f"Waiting up to {self._wait_s:g} s for the node, to record the step's result: {missed}"
+        if self._outage_started_at is None:
+            self._outage_started_at = now
+            if self._wait_s > 0 and self._notify is not None:
+                self._notify(
+                    f"Waiting up to {self._wait_s:g} s for the node, to record the step's result: {error}"
                 )
-            elif self._wait_s > 0 and self._say_early is not None:
-                self._say_early(f"Waiting up to {self._wait_s:g} s for the node: {missed}")
-        left_s = self._missed_at + self._wait_s - now
-        if left_s <= 0:
-            ended = "did not start" if isinstance(missed, NodeNotRunningError) else "did not become available"
-            message = f"{missed.message.removesuffix('.')}. The node {ended} within {self._wait_s:g} s."
-            raise type(missed)(message, hint=missed.hint) from missed
-        self.pause(min(PAUSE_S, left_s))
+            elif self._wait_s > 0 and self._notify_early is not None:
+                self._notify_early(f"Waiting up to {self._wait_s:g} s for the node: {error}")
+        remaining_s = self._outage_started_at + self._wait_s - now
+        if remaining_s <= 0:
+            failure = (
+                "did not start" if isinstance(error, NodeNotRunningError) else "did not become available"
+            )
+            message = f"{error.message.removesuffix('.')}. The node {failure} within {self._wait_s:g} s."
+            raise type(error)(message, hint=error.hint) from error
+        self.pause(min(RETRY_INTERVAL_S, remaining_s))

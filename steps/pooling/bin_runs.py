@@ -15,29 +15,30 @@ RUNS_MAX: Final = 50
 """A run has at least this part of its group. Thin tails tell nothing of a quartile."""
 
 
-def merge_bins_into_runs(measure: Measure, cells: GroupedRows, least: int) -> dict[int, Bins]:
+def merge_bins_into_runs(measure: Measure, cells: GroupedRows, min_group_size: int) -> dict[int, Bins]:
     """The runs of each group. The counts below each border are rounded down to a multiple of the least group."""
     width = len(measure.column.edges) + 1
-    slots = cells.cell.astype(np.int64) * width + measure.bins[cells.rows]
+    bin_ids = cells.cell.astype(np.int64) * width + measure.bins[cells.rows]
     bins, runs = (
-        GroupedRows.from_unsorted(cells.rows, slots, cells.person, cells.end * width),
+        GroupedRows.from_unsorted(cells.rows, bin_ids, cells.person, cells.end * width),
         dict[int, Bins](),
     )
     for group in np.flatnonzero(cells.sizes).tolist():
-        lasts = _find_run_ends(bins, group * width, width, least)
-        *below, total = np.cumsum(bins.sizes[group * width :][:width])[lasts].tolist()
+        run_ends = _find_run_ends(bins, group * width, width, min_group_size)
+        *below, total = np.cumsum(bins.sizes[group * width :][:width])[run_ends].tolist()
         sizes = [
-            end - start for start, end in pairwise([0, *(count - count % least for count in below), total])
+            end - start
+            for start, end in pairwise([0, *(count - count % min_group_size for count in below), total])
         ]
         counts = [Count(str(size), str(size)) for size in sizes]
         if below:
-            counts[0] = Count(str(sizes[0]), str(sizes[0] + least - 1), "rounded")
-            counts[-1] = Count(str(sizes[-1] - least + 1), str(sizes[-1]), "rounded")
-        runs[group] = Bins(tuple(zip(lasts, counts, strict=True)))
+            counts[0] = Count(str(sizes[0]), str(sizes[0] + min_group_size - 1), "rounded")
+            counts[-1] = Count(str(sizes[-1] - min_group_size + 1), str(sizes[-1]), "rounded")
+        runs[group] = Bins(tuple(zip(run_ends, counts, strict=True)))
     return runs
 
 
-def _find_run_ends(bins: GroupedRows, start: int, width: int, least: int) -> list[int]:
+def _find_run_ends(bins: GroupedRows, start: int, width: int, min_group_size: int) -> list[int]:
     """The last bin of each run of one group.
 
     Runs grow from both ends towards the median. So at least `least` persons lie beyond each border, and no border
@@ -46,21 +47,24 @@ def _find_run_ends(bins: GroupedRows, start: int, width: int, least: int) -> lis
     sizes: Array = bins.sizes[start : start + width]
     median = int(np.searchsorted(2 * np.cumsum(sizes), sizes.sum()))
     bounds, filled = bins.identified.bounds[start:], np.flatnonzero(sizes).tolist()
-    persons = {at: set(bins.identified.person[bounds[at] : bounds[at + 1]][:least].tolist()) for at in filled}
+    persons = {
+        at: set(bins.identified.person[bounds[at] : bounds[at + 1]][:min_group_size].tolist())
+        for at in filled
+    }
 
-    def find_closing_bins(places: Sequence[int], least_rows: int = 0) -> list[int]:
+    def find_closing_bins(bin_indexes: Sequence[int], min_rows: int = 0) -> list[int]:
         closed, seen, rows = list[int](), set[int](), 0
-        for place in places:
-            seen |= persons[place]
-            rows += sizes[place]
-            if len(seen) >= least and rows >= least_rows:
-                closed.append(place)
+        for bin_index in bin_indexes:
+            seen |= persons[bin_index]
+            rows += sizes[bin_index]
+            if len(seen) >= min_group_size and rows >= min_rows:
+                closed.append(bin_index)
                 seen, rows = set[int](), 0
         return closed
 
-    middle, share = bisect_left(filled, median), int(sizes.sum()) // RUNS_MAX
-    below = find_closing_bins(filled[:middle], share)
-    above = [first - 1 for first in find_closing_bins(filled[:middle:-1], share)]
+    middle, min_run_rows = bisect_left(filled, median), int(sizes.sum()) // RUNS_MAX
+    below = find_closing_bins(filled[:middle], min_run_rows)
+    above = [first - 1 for first in find_closing_bins(filled[:middle:-1], min_run_rows)]
     if find_closing_bins([median]):
         below, above = below and [*below[:-1], median - 1], above and [*above[:-1], median]
     elif not find_closing_bins(

@@ -18,8 +18,13 @@ from comity.steps.pooling.time_zones import (
     has_time_zone,
 )
 from comity.steps.tables.arrow import Table, replace_view_types
-from comity.steps.tables.csv_normalization import BETWEEN, MINUS, NOTHING, NUMBERS
-from comity.steps.tables.pandas_types import TEXTS, decode_dictionary, pa, pc
+from comity.steps.tables.csv_normalization import (
+    MISSING_VALUE_PATTERN,
+    NUMBER_PATTERNS,
+    THOUSANDS_SEPARATORS,
+    UNICODE_MINUS,
+)
+from comity.steps.tables.pandas_types import STRING_TYPES, decode_dictionary, pa, pc
 
 __all__ = [
     "ConvertedColumns",
@@ -49,8 +54,8 @@ class ConvertedColumns:
 
     table: Table
     sources: dict[str, str]
-    misfits: dict[str, str]
-    zoned: list[str]
+    errors: dict[str, str]
+    zoned_columns: list[str]
 
 
 class _ColumnMismatchError(Exception):
@@ -71,21 +76,22 @@ def convert_to_table_terms(
         values: for a column of the terms, the terms' value for a value of the site. An empty value is missing.
         zone: the time zone in which times with a zone get their day. Without it, they have the day that they show.
     """
-    fitted, sources, misfits = table.select([]), dict[str, str](), dict[str, str]()
-    zoned: list[str] = []
+    converted, sources, errors = table.select([]), dict[str, str](), dict[str, str]()
+    zoned_columns: list[str] = []
     mappings = {name.casefold(): mapping for name, mapping in values.items()}
     for name in terms.names:
         column, source = terms.find_column(name), find_site_column(table, name, columns)
-        leave_out = (
+        exclusion_hint = (
             f" Alternatively, exclude the column with {_format_cli_option('without', name)}."
             if column
             else ""
         )
         if source is None:
-            yours = _guess_site_column(name, table.column_names)
-            misfits[name] = (
+            suggested_column = _guess_site_column(name, table.column_names)
+            errors[name] = (
                 f"Column {_map_column_name(name, columns)!r} is missing from the table or is ambiguous. Map one"
-                f" of your columns to it with {_format_cli_option('column', f'{name}={yours}')}.{leave_out} The table's"
+                " of your columns to it with"
+                f" {_format_cli_option('column', f'{name}={suggested_column}')}.{exclusion_hint} The table's"
                 f" columns are {_format_value_excerpt(table.column_names, _SHOWN_NAMES)}."
             )
             continue
@@ -93,7 +99,7 @@ def convert_to_table_terms(
         try:
             mapping = mappings.get(name.casefold(), {})
             cells = _apply_value_mapping(cells, mapping)
-            fitted = fitted.append_column(
+            converted = converted.append_column(
                 name,
                 _convert_and_validate_column(cells, column, zone, mapping)
                 if column
@@ -101,23 +107,27 @@ def convert_to_table_terms(
             )
             sources[name] = source
             if column and column.type == "date" and has_time_zone(cells):
-                zoned.append(source)
+                zoned_columns.append(source)
         except _ColumnMismatchError as exc:
-            misfits[name] = f"Column {source!r} {exc}.{leave_out}"
+            errors[name] = f"Column {source!r} {exc}.{exclusion_hint}"
         except pa.ArrowException:
-            wanted = column.type if column else "text"
-            misfits[name] = f"Column {source!r} has type {cells.type}. Convert it to {wanted}.{leave_out}"
+            expected = column.type if column else "text"
+            errors[name] = (
+                f"Column {source!r} has type {cells.type}. Convert it to {expected}.{exclusion_hint}"
+            )
     return ConvertedColumns(
-        fitted.replace_schema_metadata(None) if sources else fitted, sources, misfits, zoned
+        converted.replace_schema_metadata(None) if sources else converted, sources, errors, zoned_columns
     )
 
 
 def find_site_column(table: Table, name: str, columns: Mapping[str, str]) -> str | None:
     """The one column of a table that stands for a column of the terms."""
-    wanted = _map_column_name(name, columns)
+    target_name = _map_column_name(name, columns)
     names: list[str] = table.column_names
-    matches = [own for own in names if own == wanted]
-    matches = matches or [own for own in names if own.strip().casefold() == wanted.casefold()]
+    matches = [candidate for candidate in names if candidate == target_name]
+    matches = matches or [
+        candidate for candidate in names if candidate.strip().casefold() == target_name.casefold()
+    ]
     return matches[0] if len(matches) == 1 else None
 
 
@@ -133,17 +143,24 @@ def as_text(cells: Any) -> Any:
 
 def replace_placeholders_with_null(texts: Any) -> Any:
     """Texts in which `NA`, `-` and the like are missing."""
-    return pc.if_else(pc.match_substring_regex(texts, rf"{NOTHING}|^(\\N|NaT)$"), None, texts)
+    return pc.if_else(pc.match_substring_regex(texts, rf"{MISSING_VALUE_PATTERN}|^(\\N|NaT)$"), None, texts)
 
 
-def _guess_site_column(name: str, own_names: list[str]) -> str:
+def _guess_site_column(name: str, site_columns: list[str]) -> str:
     """A wrong guess would pool another column, as `Tage` for `age`. So the first letters have to agree."""
-    alike = [own for own in own_names if own[:2].casefold() == name[:2].casefold()]
-    return next(iter(get_close_matches(name, alike, 1)), "YOURS")
+    similar = [candidate for candidate in site_columns if candidate[:2].casefold() == name[:2].casefold()]
+    return next(iter(get_close_matches(name, similar, 1)), "YOURS")
 
 
 def _map_column_name(name: str, columns: Mapping[str, str]) -> str:
-    return next((own for theirs, own in columns.items() if theirs.casefold() == name.casefold()), name)
+    return next(
+        (
+            site_column
+            for defined_name, site_column in columns.items()
+            if defined_name.casefold() == name.casefold()
+        ),
+        name,
+    )
 
 
 def _format_cli_option(flag: str, value: str) -> str:
@@ -154,11 +171,11 @@ def _apply_value_mapping(cells: Any, mapping: Mapping[str, str]) -> Any:
     if not mapping:
         return cells
     texts = as_text(cells).fill_null("")
-    yours = pa.array([value.strip() for value in mapping])
-    places = pc.coalesce(
-        *(pc.index_in(form, value_set=yours) for form in (texts, _strip_zero_fraction(texts)))
+    site_values = pa.array([value.strip() for value in mapping])
+    indexes = pc.coalesce(
+        *(pc.index_in(spelling, value_set=site_values) for spelling in (texts, _strip_zero_fraction(texts)))
     )
-    return pc.coalesce(pa.array(list(mapping.values())).take(places), texts)
+    return pc.coalesce(pa.array(list(mapping.values())).take(indexes), texts)
 
 
 def _strip_zero_fraction(texts: Any) -> Any:
@@ -185,7 +202,7 @@ def _convert_and_validate_column(cells: Any, column: Column, zone: str, mapping:
     others: list[str] = sorted(as_text(pc.unique(typed.filter(pc.invert(is_listed))).drop_null()).to_pylist())
     if not others:
         return typed
-    cure = (
+    remedy = (
         _suggest_code_mapping(column, cells, typed, mapping)
         if column.type == "integer"
         else _suggest_value_mapping(column, others)
@@ -194,16 +211,22 @@ def _convert_and_validate_column(cells: Any, column: Column, zone: str, mapping:
         f"contains {_format_value_excerpt(others)}, but the table definition allows only"
         f" {_format_value_excerpt(list(column.values), _SHOWN_NAMES)}."
         " Ask the member who invited you to add your values"
-        f" to the definition, or {cure}"
+        f" to the definition, or {remedy}"
     )
 
 
 def _suggest_value_mapping(column: Column, others: list[str]) -> str:
     flags: list[str] = []
     for value in others[:_SHOWN_VALUES]:
-        alike = [theirs for theirs in column.values if theirs.casefold().startswith(value.casefold())]
+        similar = [
+            allowed_value
+            for allowed_value in column.values
+            if allowed_value.casefold().startswith(value.casefold())
+        ]
         flags.append(
-            _format_cli_option("value", f"{column.name}:{value}={alike[0] if len(alike) == 1 else 'THEIRS'}")
+            _format_cli_option(
+                "value", f"{column.name}:{value}={similar[0] if len(similar) == 1 else 'THEIRS'}"
+            )
         )
     return f"map them with {' '.join(flags)}"
 
@@ -212,31 +235,36 @@ def _suggest_code_mapping(column: Column, cells: Any, typed: Any, mapping: Mappi
     """Advice for numbers as codes. If a site has 1 and 2 for 0 and 1, its 1 is listed and needs a mapping, too."""
     pairs = pa.table({"code": typed, "spelling": _strip_zero_fraction(as_text(cells))}).drop_null()
     pairs = pairs.group_by(["code", "spelling"]).aggregate([]).sort_by("code")
-    own: dict[str, int] = dict(zip(pairs["spelling"].to_pylist(), pairs["code"].to_pylist(), strict=True))
-    codes, listed = sorted(set(own.values())), sorted(map(int, column.values))
+    codes_by_spelling: dict[str, int] = dict(
+        zip(pairs["spelling"].to_pylist(), pairs["code"].to_pylist(), strict=True)
+    )
+    codes, listed = sorted(set(codes_by_spelling.values())), sorted(map(int, column.values))
     shift = listed[0] - codes[0]
     is_mapped = any(mapping.values())
 
     def format_value_options(targets: Mapping[str, object]) -> str:
-        options = (shlex.quote(f"{column.name}:{yours}={theirs}") for yours, theirs in targets.items())
+        options = (
+            shlex.quote(f"{column.name}:{site_code}={target_code}")
+            for site_code, target_code in targets.items()
+        )
         return f"`--value {' --value '.join(islice(options, _SHOWN_NAMES))}`"
 
     if all((not is_mapped, [code + shift for code in codes] == listed)):
-        shifted = {spelling: code + shift for spelling, code in own.items()}
+        shifted = {spelling: code + shift for spelling, code in codes_by_spelling.items()}
         return (
             "map all of your codes. If they have the same meanings in the same order,"
             f" add {format_value_options(shifted)}"
         )
     if any((is_mapped, set(listed) <= set(codes))):
-        further = [spelling for spelling, code in own.items() if code not in listed]
+        unlisted_codes = [spelling for spelling, code in codes_by_spelling.items() if code not in listed]
         return (
-            f"map them with {format_value_options(dict.fromkeys(further, 'THEIRS'))}."
+            f"map them with {format_value_options(dict.fromkeys(unlisted_codes, 'THEIRS'))}."
             " If they represent missing values, add"
-            f" {format_value_options(dict.fromkeys(further, ''))}"
+            f" {format_value_options(dict.fromkeys(unlisted_codes, ''))}"
         )
     return (
         "map each of your codes to the code with the same meaning, using"
-        f" {format_value_options(dict.fromkeys(own, 'THEIRS'))}"
+        f" {format_value_options(dict.fromkeys(codes_by_spelling, 'THEIRS'))}"
     )
 
 
@@ -263,34 +291,43 @@ def _cast_to_column_type(cells: Any, column: Column, zone: str = "") -> Any:
         )
         typed = pc.if_else(texts.is_valid(), pc.is_in(lower, value_set=pa.array(_TRUE)), None)
     else:
-        typed = _parse_numbers(_normalize_number_separators(texts) if cells.type in TEXTS else texts, column)
+        typed = _parse_numbers(
+            _normalize_number_separators(texts) if cells.type in STRING_TYPES else texts, column
+        )
     return typed.take(pc.index_in(cells.cast(distinct.type), value_set=distinct))
 
 
-def _require_valid_values(fits: Any, cells: Any, column: Column, wanted: str) -> None:
-    others = as_text(pc.unique(cells.filter(pc.invert(fits))).drop_null()).to_pylist()
+def _require_valid_values(is_valid: Any, cells: Any, column: Column, expected: str) -> None:
+    others = as_text(pc.unique(cells.filter(pc.invert(is_valid))).drop_null()).to_pylist()
     if others:
-        wanted = (
-            f"one of {_format_value_excerpt(list(column.values), _SHOWN_NAMES)}" if column.values else wanted
+        expected = (
+            f"one of {_format_value_excerpt(list(column.values), _SHOWN_NAMES)}"
+            if column.values
+            else expected
         )
         flag = _format_cli_option("value", f"{column.name}:{others[0]}=")
         mapping = _format_cli_option("value", f"{column.name}:{others[0]}=THEIRS")
         raise _ColumnMismatchError(
-            f"contains {_format_value_excerpt(others)}, but the table definition requires {wanted}. Correct the table,"
+            f"contains {_format_value_excerpt(others)}, but the table definition requires {expected}."
+            " Correct the table,"
             f" map a value with {mapping}, or treat a value as missing with {flag}"
         )
 
 
 def _normalize_number_separators(texts: Any) -> Any:
     """Numbers as programs write them, if only one decimal sign fits them all."""
-    texts = pc.replace_substring(texts, MINUS, "-")
-    signs = [sign for sign, form in NUMBERS.items() if pc.all(pc.match_substring_regex(texts, form)).as_py()]
-    if not signs:
+    texts = pc.replace_substring(texts, UNICODE_MINUS, "-")
+    separators = [
+        separator
+        for separator, pattern in NUMBER_PATTERNS.items()
+        if pc.all(pc.match_substring_regex(texts, pattern)).as_py()
+    ]
+    if not separators:
         return texts
-    texts = pc.replace_substring_regex(texts, f"[{BETWEEN}]", "")
-    if signs == [","]:
+    texts = pc.replace_substring_regex(texts, f"[{THOUSANDS_SEPARATORS}]", "")
+    if separators == [","]:
         return pc.replace_substring(pc.replace_substring(texts, ".", ""), ",", ".")
-    return pc.replace_substring(texts, ",", "") if signs == ["."] else texts
+    return pc.replace_substring(texts, ",", "") if separators == ["."] else texts
 
 
 def _require_finite(numbers: Any, column: Column) -> Any:
@@ -311,12 +348,12 @@ def _parse_numbers(texts: Any, column: Column) -> Any:
     places = column.places if column.type == "decimal" else 0
     end = 10.0 ** (18 - places) if column.type == "decimal" else 2.0**63
     _require_valid_values(pc.less_equal(pc.abs(floats), end), texts, column, f"numbers below {end:.0f}")
-    wanted = f"at most {places} decimal places" if places else "integers"
+    expected = f"at most {places} decimal places" if places else "integers"
     _require_valid_values(
-        pc.or_(pc.equal(floats, 0), pc.greater(pc.abs(floats), 1e-10)), texts, column, wanted
+        pc.or_(pc.equal(floats, 0), pc.greater(pc.abs(floats), 1e-10)), texts, column, expected
     )
     exact = texts.cast(pa.decimal256(76, 50))
-    _require_valid_values(pc.equal(exact, pc.round(exact, places)), texts, column, wanted)
+    _require_valid_values(pc.equal(exact, pc.round(exact, places)), texts, column, expected)
     return exact.cast(pa.decimal128(18, places) if column.type == "decimal" else pa.int64())
 
 
@@ -327,18 +364,18 @@ def _parse_dates(texts: Any, column: Column) -> Any:
     days = pc.replace_substring_regex(days, r"^(\d\d?)\.(\d\d?)\.(\d{4})$", r"\3-\2-\1")
     is_date = pc.match_substring_regex(days, rf"^\d{{4}}-\d\d?-\d\d?$|{_YEAR_LAST}")
     _require_valid_values(is_date, texts, column, "dates with a four-digit year, such as 2024-01-31")
-    readings: list[Any] = []
+    interpretations: list[Any] = []
     for order in (r"\3-\2-\1", r"\3-\1-\2"):
         ordered = pc.replace_substring_regex(days, _YEAR_LAST, order)
         with contextlib.suppress(pa.ArrowInvalid):
-            readings.append(pc.replace_substring_regex(ordered, r"-(\d)\b", r"-0\1").cast(pa.date32()))
-    if not readings:
+            interpretations.append(pc.replace_substring_regex(ordered, r"-(\d)\b", r"-0\1").cast(pa.date32()))
+    if not interpretations:
         raise _ColumnMismatchError(
             "contains a date that does not exist. Correct it, and use the format 2024-01-31"
         )
-    if not readings[0].equals(readings[-1]):
+    if not interpretations[0].equals(interpretations[-1]):
         raise _ColumnMismatchError(
             "contains ambiguous dates that could be either day-first or month-first. Use the format"
             " 2024-01-31"
         )
-    return readings[0]
+    return interpretations[0]

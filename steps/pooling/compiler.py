@@ -13,8 +13,8 @@ from typing import Final
 import msgspec
 
 from comity.protocol.pooling.aggregates import (
-    ANSWER_BYTES_MAX,
     PARTS_MAX,
+    SITE_RESPONSE_BYTES_MAX,
     Aggregate,
     GroupExpression,
     PooledQueryError,
@@ -32,7 +32,7 @@ from comity.steps.pooling.group_and_filter_sql import (
     require_key_or_measure,
     suggest_name,
 )
-from comity.steps.pooling.sql_tokens import DESCRIPTION, SHARE, TOO_DEEP
+from comity.steps.pooling.sql_tokens import DESCRIBE_EXAMPLE, PROPORTION_HINT, TOO_COMPLEX_MESSAGE
 from comity.steps.pooling.sql_tree import (
     ALL,
     TRUE,
@@ -45,14 +45,14 @@ from comity.steps.tables.duckdb_types import quote_identifier
 
 KEYS_MAX: Final = 16
 """Groups of one question. So many keys of two values give more rows than an answer holds."""
-FIGURES_MAX: Final = 128
+QUERY_AGGREGATES_MAX: Final = 128
 """Figures of one question: three for each of forty measures, and the counts."""
-PLAN_BYTES_MAX: Final = ANSWER_BYTES_MAX // 8
+PLAN_BYTES_MAX: Final = SITE_RESPONSE_BYTES_MAX // 8
 """The SQL of a plan, which each answer repeats."""
-DESCRIBED_MAX: Final = (PARTS_MAX - 1) // 2
-TOTALS_MAX: Final = 8
+DESCRIBED_COLUMNS_MAX: Final = (PARTS_MAX - 1) // 2
+WINDOWS_MAX: Final = 8
 """Different windows of one question. Each is a grouping of its own at the sites."""
-_SPREADS: Final = ("var_samp", "var_pop", "stddev_samp", "stddev_pop")
+_VARIANCE_FUNCTIONS: Final = ("var_samp", "var_pop", "stddev_samp", "stddev_pop")
 _AGGREGATES: Final = (
     "count",
     "sum",
@@ -61,14 +61,14 @@ _AGGREGATES: Final = (
     "quantile_cont",
     "quantile_disc",
     "histogram",
-    *_SPREADS,
+    *_VARIANCE_FUNCTIONS,
 )
 _FUNCTIONS: Final = (
     *("round", "floor", "ceil", "abs", "sqrt", "pow", "exp", "ln", "log", "log10", "greatest", "least"),
     *("coalesce", "nullif", "concat", "upper", "lower", "left"),
     *("year", "quarter", "month", "date_trunc", "strftime"),
 )
-_INSTEAD: Final = {
+_UNSUPPORTED_FUNCTION_HINTS: Final = {
     **dict.fromkeys(
         ("min", "max", "arg_min", "arg_max"),
         "It would reveal one person's value. Use quantile_cont(x, 0.05) or quantile_cont(x, 0.95) instead.",
@@ -103,7 +103,7 @@ class Statistic:
     """
 
     function: str
-    figure: int
+    aggregate_index: int
     share: Fraction = Fraction(1, 2)
     over: tuple[int, ...] | None = None
 
@@ -151,10 +151,14 @@ def format_site_sql(plan: QueryPlan, terms: TableTerms) -> str:
 def _format_plan_select(plan: QueryPlan, terms: TableTerms) -> str:
     persons = f"count(DISTINCT {quote_identifier(terms.person)})" if terms.person else "count(*)"
     items = [group.sql for group in plan.groups]
-    for figure in plan.figures:
-        name = quote_identifier(figure.column)
-        edges = ", ".join(require_key_or_measure(terms, figure.column).edges) if figure.kind == "bins" else ""
-        forms = {
+    for aggregate in plan.figures:
+        name = quote_identifier(aggregate.column)
+        edges = (
+            ", ".join(require_key_or_measure(terms, aggregate.column).edges)
+            if aggregate.kind == "bins"
+            else ""
+        )
+        sql_by_kind = {
             "rows": "count(*)",
             "persons": persons,
             "values": f"count({name})",
@@ -165,15 +169,15 @@ def _format_plan_select(plan: QueryPlan, terms: TableTerms) -> str:
                 f" NOT NULL)"
             ),
         }
-        items.append(forms[figure.kind])
+        items.append(sql_by_kind[aggregate.kind])
     clauses = {
         "SELECT": ",\n       ".join(items),
         "FROM": quote_identifier(plan.table),
         "WHERE": plan.where,
-        "GROUP BY": ", ".join(str(place + 1) for place in range(len(plan.groups))),
+        "GROUP BY": ", ".join(str(index + 1) for index in range(len(plan.groups))),
         "HAVING": f"{persons} >= {terms.least_group}",
     }
-    return "\n".join(f"{word} {text}" for word, text in clauses.items() if text)
+    return "\n".join(f"{keyword} {text}" for keyword, text in clauses.items() if text)
 
 
 def _has_aggregate(node: SqlNode) -> bool:
@@ -203,9 +207,9 @@ class _QueryCompiler:
         self._names = {name.casefold(): name for name in terms.names}
         self._aliases: dict[str, SqlNode] = {}
         self._outputs: dict[str, SqlNode] = {}
-        self._grouped: list[SqlNode] = []
+        self._group_nodes: list[SqlNode] = []
         self._groups: list[GroupExpression] = []
-        self._figures: dict[Aggregate, int] = {}
+        self._aggregates: dict[Aggregate, int] = {}
         self._statistics: dict[Statistic, int] = {}
 
     def compile_select(self) -> CompiledPooledQuery:
@@ -235,13 +239,13 @@ class _QueryCompiler:
         )
         require_within_size_limit([*outputs, having, *(key for key, _ in keys)])
         headings = (
-            item.alias or (node.text if node.kind == "column" else item.written)
+            item.alias or (node.text if node.kind == "column" else item.source_text)
             for item, node in zip(select.items, items, strict=True)
         )
-        named = self._insert_histogram_bounds(list(zip(headings, outputs, strict=True)))
+        named_outputs = self._insert_histogram_bounds(list(zip(headings, outputs, strict=True)))
         plan, statistics = self._build_plan(where), tuple(self._statistics)
         return CompiledPooledQuery(
-            self._terms, plan, statistics, named, having, keys, select.limit, select.offset
+            self._terms, plan, statistics, named_outputs, having, keys, select.limit, select.offset
         )
 
     def compile_describe(self) -> CompiledPooledQuery:
@@ -261,27 +265,31 @@ class _QueryCompiler:
         if any(mistakes):
             raise PooledQueryError(
                 "DESCRIBE supports only * or plain column names, an optional WHERE clause, and at most one"
-                f" GROUP BY key. For example: {DESCRIPTION}"
+                f" GROUP BY key. For example: {DESCRIBE_EXAMPLE}"
             )
         by, condition = (
             tuple(compile_group_expression(node, terms) for node in groups),
             compile_where_clause(where, terms),
         )
-        named = [require_key_or_measure(terms, item.text) for item in items if item.kind == "column"]
+        selected_columns = [
+            require_key_or_measure(terms, item.text) for item in items if item.kind == "column"
+        ]
         columns = [
             key
-            for key in dict.fromkeys(named or terms.columns)
+            for key in dict.fromkeys(selected_columns or terms.columns)
             if not by or get_column_grouping(key)[0] != by
         ]
-        if not 0 < len(columns) <= DESCRIBED_MAX:
+        if not 0 < len(columns) <= DESCRIBED_COLUMNS_MAX:
             raise PooledQueryError(
-                f"A Table 1 must have between 1 and {DESCRIBED_MAX} columns in addition to its grouping key."
+                f"A Table 1 must have between 1 and {DESCRIBED_COLUMNS_MAX} columns in addition to its grouping key."
                 " List the columns explicitly."
             )
         parts: list[QueryPlan] = []
-        for name, (keys, figures) in iter_table_one_groupings(terms, by, columns):
+        for name, (keys, aggregates) in iter_table_one_groupings(terms, by, columns):
             nodes = (where, SqlNode("column", text=name), *(groups if keys[:1] == by else ()))
-            parts.append(QueryPlan(terms.name, self._list_used_columns(nodes, ()), condition, keys, figures))
+            parts.append(
+                QueryPlan(terms.name, self._list_used_columns(nodes, ()), condition, keys, aggregates)
+            )
         used = self._list_used_columns(
             (where, *groups, *(SqlNode("column", text=key.name) for key in columns)), ()
         )
@@ -289,7 +297,7 @@ class _QueryCompiler:
             terms.name, used, condition, (), get_total_aggregates(terms), tuple(parts), describes=True
         )
         if len(msgspec.json.encode(plan)) > PLAN_BYTES_MAX:
-            raise PooledQueryError(TOO_DEEP)
+            raise PooledQueryError(TOO_COMPLEX_MESSAGE)
         return CompiledPooledQuery(terms, plan)
 
     def _insert_histogram_bounds(self, outputs: list[tuple[str, SqlNode]]) -> tuple[tuple[str, SqlNode], ...]:
@@ -300,50 +308,57 @@ class _QueryCompiler:
                     "A histogram returns one row per interval, so it cannot be combined with other"
                     " aggregates. Request them in a separate query."
                 )
-            name, first = next(iter(self._figures)).column, len(self._groups)
-            place = next(
+            name, first = next(iter(self._aggregates)).column, len(self._groups)
+            index = next(
                 (at for at, (_, node) in enumerate(outputs) if node.collect_texts("statistic")), len(outputs)
             )
             bounds = enumerate((f"{name}_from", f"{name}_below"), first)
-            outputs[place:place] = [(heading, SqlNode("group", text=str(at))) for at, heading in bounds]
+            outputs[index:index] = [(heading, SqlNode("group", text=str(at))) for at, heading in bounds]
         return tuple(outputs)
 
     def _build_plan(self, where: SqlNode) -> QueryPlan:
-        if not self._figures:
+        if not self._aggregates:
             raise PooledQueryError(
                 "Sites return only aggregates. Add an aggregate to the query, such as count(*)."
             )
-        if len(self._figures) > FIGURES_MAX:
+        if len(self._aggregates) > QUERY_AGGREGATES_MAX:
             raise PooledQueryError(
-                f"A pooled query can request at most {FIGURES_MAX} aggregates. Split it into several queries."
+                f"A pooled query can request at most {QUERY_AGGREGATES_MAX} aggregates. Split it into several queries."
             )
-        condition, figures = compile_where_clause(where, self._terms), tuple(self._figures)
+        condition, aggregates = compile_where_clause(where, self._terms), tuple(self._aggregates)
         totals: dict[tuple[int, ...], dict[Aggregate, None]] = {}
         for statistic in self._statistics:
             if statistic.over is not None:
-                totals.setdefault(statistic.over, {})[figures[statistic.figure]] = None
-        if len(totals) > TOTALS_MAX:
+                totals.setdefault(statistic.over, {})[aggregates[statistic.aggregate_index]] = None
+        if len(totals) > WINDOWS_MAX:
             raise PooledQueryError(
-                f"A pooled query can have at most {TOTALS_MAX} distinct OVER clauses. Split it into several"
+                f"A pooled query can have at most {WINDOWS_MAX} distinct OVER clauses. Split it into several"
                 " queries."
             )
         sql = "".join([condition, *(group.sql for group in self._groups)])
         if len(sql.encode()) * (1 + len(totals)) > PLAN_BYTES_MAX:
-            raise PooledQueryError(TOO_DEEP)
+            raise PooledQueryError(TOO_COMPLEX_MESSAGE)
 
         def build_grouping_plan(
-            places: Sequence[int], given: tuple[Aggregate, ...], parts: tuple[QueryPlan, ...] = ()
+            indexes: Sequence[int], plan_aggregates: tuple[Aggregate, ...], parts: tuple[QueryPlan, ...] = ()
         ) -> QueryPlan:
-            columns = self._list_used_columns((where, *(self._grouped[place] for place in places)), given)
-            groups = tuple(self._groups[place] for place in places)
-            return QueryPlan(self._terms.name, columns, condition, groups, given, parts)
+            columns = self._list_used_columns(
+                (where, *(self._group_nodes[index] for index in indexes)), plan_aggregates
+            )
+            groups = tuple(self._groups[index] for index in indexes)
+            return QueryPlan(self._terms.name, columns, condition, groups, plan_aggregates, parts)
 
-        parts = tuple(build_grouping_plan(places, tuple(given)) for places, given in totals.items())
-        return build_grouping_plan(range(len(self._groups)), figures, parts)
+        parts = tuple(
+            build_grouping_plan(indexes, tuple(plan_aggregates))
+            for indexes, plan_aggregates in totals.items()
+        )
+        return build_grouping_plan(range(len(self._groups)), aggregates, parts)
 
-    def _list_used_columns(self, nodes: Sequence[SqlNode], figures: Sequence[Aggregate]) -> tuple[str, ...]:
+    def _list_used_columns(
+        self, nodes: Sequence[SqlNode], aggregates: Sequence[Aggregate]
+    ) -> tuple[str, ...]:
         used = {name for node in nodes for name in node.collect_texts("column")}
-        used.update(figure.column for figure in figures)
+        used.update(aggregate.column for aggregate in aggregates)
         return tuple(column.name for column in self._terms.columns if column.name in used)
 
     def _resolve_names(self, node: SqlNode) -> SqlNode:
@@ -365,8 +380,10 @@ class _QueryCompiler:
                     f"The definition of table {self._terms.name} has no column {node.text!r:.80}. {hint}"
                 )
             case "call" if node.text not in (*_AGGREGATES, *_FUNCTIONS):
-                instead = _INSTEAD.get(name) or suggest_name(name, (*_AGGREGATES, *_FUNCTIONS))
-                raise PooledQueryError(f"Pooled queries do not support the function {name!r:.80}. {instead}")
+                advice = _UNSUPPORTED_FUNCTION_HINTS.get(name) or suggest_name(
+                    name, (*_AGGREGATES, *_FUNCTIONS)
+                )
+                raise PooledQueryError(f"Pooled queries do not support the function {name!r:.80}. {advice}")
             case _:
                 return SqlNode(node.kind, tuple(map(self._resolve_names, node.parts)), node.text)
 
@@ -380,7 +397,7 @@ class _QueryCompiler:
         for node in (node for node in nodes if node.collect_texts("column")):
             try:
                 self._groups.append(compile_group_expression(node, self._terms))
-                self._grouped.append(node)
+                self._group_nodes.append(node)
             except PooledQueryError:
                 # The asker computes a label of other groups.
                 if not _is_derived_from_groups(node, [other for other in nodes if other is not node]):
@@ -399,8 +416,8 @@ class _QueryCompiler:
 
     def _to_result_expression(self, node: SqlNode) -> SqlNode:
         """The node as an expression over groups and statistics."""
-        if node in self._grouped:
-            return SqlNode("group", text=str(self._grouped.index(node)))
+        if node in self._group_nodes:
+            return SqlNode("group", text=str(self._group_nodes.index(node)))
         match node.kind:
             case "call" if node.text in _AGGREGATES:
                 return self._register_statistic(self._compile_aggregate_call(node))
@@ -413,9 +430,9 @@ class _QueryCompiler:
                 return self._outputs[node.text.casefold()]
             case "column":
                 is_key = require_key_or_measure(self._terms, node.text).key
-                instead = "Add it to GROUP BY." if is_key else f"Use an aggregate such as avg({node.text})."
+                advice = "Add it to GROUP BY." if is_key else f"Use an aggregate such as avg({node.text})."
                 raise PooledQueryError(
-                    f"{node.text} must appear in GROUP BY or inside an aggregate function. {instead}"
+                    f"{node.text} must appear in GROUP BY or inside an aggregate function. {advice}"
                 )
             case "star" | "all" | "distinct":
                 raise PooledQueryError(
@@ -435,9 +452,9 @@ class _QueryCompiler:
             case _:
                 raise PooledQueryError(
                     "OVER can be used only with the sum of a count or the sum of a sum, such as"
-                    f" sum(count(*)) or sum(sum(x)). {SHARE}"
+                    f" sum(count(*)) or sum(sum(x)). {PROPORTION_HINT}"
                 )
-        if statistic.figure == self._figures.get(Aggregate("persons")):
+        if statistic.aggregate_index == self._aggregates.get(Aggregate("persons")):
             raise PooledQueryError(
                 "Distinct counts of people cannot be totaled, because one person can belong to several"
                 " groups. Use sum(count(*)) OVER (), or count people in a separate query without GROUP BY."
@@ -447,11 +464,11 @@ class _QueryCompiler:
                 "OVER cannot be combined with HAVING. Move the condition to WHERE, or filter the result"
                 " afterward."
             )
-        if not set(partition) <= set(self._grouped):
+        if not set(partition) <= set(self._group_nodes):
             raise PooledQueryError(
                 "PARTITION BY accepts only the query's grouping keys. Write them exactly as in GROUP BY."
             )
-        over = tuple(sorted(set(map(self._grouped.index, partition))))
+        over = tuple(sorted(set(map(self._group_nodes.index, partition))))
         return statistic if len(over) == len(self._groups) else replace(statistic, over=over)
 
     def _compile_proportion(self, dividend: SqlNode, divisor: SqlNode) -> SqlNode | None:
@@ -465,14 +482,20 @@ class _QueryCompiler:
                 share = self._compile_proportion(count, divisor)
                 return share and SqlNode("*", (share, factor))
             case SqlNode("statistic"), SqlNode("statistic"):
-                own, whole = (list(self._statistics)[int(node.text)] for node in (dividend, divisor))
-                is_share = own != whole and own == replace(whole, over=None) and own.function == "count"
-                return self._register_statistic(replace(whole, function="share")) if is_share else None
+                numerator, denominator = (
+                    list(self._statistics)[int(node.text)] for node in (dividend, divisor)
+                )
+                is_share = (
+                    numerator != denominator
+                    and numerator == replace(denominator, over=None)
+                    and numerator.function == "count"
+                )
+                return self._register_statistic(replace(denominator, function="share")) if is_share else None
             case _:
                 return None
 
-    def _register_aggregate(self, figure: Aggregate) -> int:
-        return self._figures.setdefault(figure, len(self._figures))
+    def _register_aggregate(self, aggregate: Aggregate) -> int:
+        return self._aggregates.setdefault(aggregate, len(self._aggregates))
 
     def _compile_aggregate_call(self, call: SqlNode) -> Statistic:
         function, person = call.text, self._terms.person
@@ -509,7 +532,9 @@ class _QueryCompiler:
                 total = self._register_aggregate(Aggregate("sum", self._require_measure(name).name))
                 return Statistic(
                     function,
-                    self._register_aggregate(Aggregate("squares", name)) if function in _SPREADS else total,
+                    self._register_aggregate(Aggregate("squares", name))
+                    if function in _VARIANCE_FUNCTIONS
+                    else total,
                 )
             case _:
                 raise PooledQueryError(
@@ -536,9 +561,9 @@ class _QueryCompiler:
         return self._register_aggregate(Aggregate("bins", name))
 
     def _compile_quantile(self, name: str, share: Fraction) -> Statistic:
-        place = self._register_bins_aggregate(name, "A quantile")
+        index = self._register_bins_aggregate(name, "A quantile")
         if not 0 < share < 1:
             raise PooledQueryError(
                 "A quantile must be strictly between 0 and 1. To approximate the extremes, use 0.05 or 0.95."
             )
-        return Statistic("quantile", place, share)
+        return Statistic("quantile", index, share)

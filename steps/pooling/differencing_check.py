@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from comity.protocol.pooling.aggregates import InexactCause
 from comity.steps.pooling.count_ranges import compute_count_ranges
 from comity.steps.pooling.layers import (
-    GROUPS,
+    GROUPS_KIND,
     AggregateKind,
     AggregateLayer,
     Array,
@@ -30,8 +30,8 @@ from comity.steps.pooling.site_table import SiteTable
 from comity.steps.pooling.span_cache import SpanBuilder
 from comity.steps.pooling.spans import IsolationVerdict
 
-_SIMILAR: Final = 1.5
-_FIRST: Final = 2**62
+_SIMILAR_SIZE_RATIO: Final = 1.5
+_TOTAL_PRECEDENCE: Final = 2**62
 """The precedence of a table's total."""
 
 
@@ -61,7 +61,7 @@ class AggregateCandidate:
     For a sum, `sum_of` has the measure's name and the basis in that measure's span.
     """
 
-    bases: list[AggregateRows]
+    row_sets: list[AggregateRows]
     exact: Array
     causes: dict[int, InexactCause] = field(default_factory=dict[int, InexactCause])
     sum_of: tuple[str, AggregateRows] | None = None
@@ -77,7 +77,7 @@ class DifferencingChecker:
     def __init__(
         self, table: SiteTable, numbering: RowNumbering, memory: ResponseHistory, least: int, *, let_go: bool
     ) -> None:
-        self._table, self._memory, self._let_go = table, memory, let_go
+        self._table, self._history, self._ignore_history = table, memory, let_go
         self._entry = HistoryEntry(
             memory.name,
             numbering.ledger,
@@ -96,37 +96,41 @@ class DifferencingChecker:
         self._solvable_rows: dict[Measure, Array] = {}
 
     def encode_history_entry(self) -> bytes:
-        return self._memory.encode_entry(self._entry)
+        return self._history.encode_entry(self._entry)
 
-    def check_candidates(self, claims: Sequence[AggregateCandidate]) -> None:
+    def check_candidates(self, candidates: Sequence[AggregateCandidate]) -> None:
         """Test the claims, their groups first. Except for a total, a figure is recorded in all its spans or in none."""
-        kinds = dict.fromkeys(basis.kind for claim in claims for basis in claim.bases)
-        totals = {GROUPS: self._test_aggregate_kind(GROUPS, claims, with_total=not self._let_go)}
+        kinds = dict.fromkeys(row_set.kind for candidate in candidates for row_set in candidate.row_sets)
+        totals = {
+            GROUPS_KIND: self._test_aggregate_kind(
+                GROUPS_KIND, candidates, with_total=not self._ignore_history
+            )
+        }
         # The total of any other span has the total of the rows as its group.
         totals |= {
-            kind: self._test_aggregate_kind(kind, claims, with_total=bool(totals[GROUPS]))
+            kind: self._test_aggregate_kind(kind, candidates, with_total=bool(totals[GROUPS_KIND]))
             for kind in kinds
-            if kind != GROUPS
+            if kind != GROUPS_KIND
         }
-        self._test_related_sums(claims)
+        self._test_related_sums(candidates)
         for kind, total in totals.items():
-            self._entry.layers.extend([*total, *self._build_exact_layers(kind, claims).values()])
+            self._entry.layers.extend([*total, *self._build_exact_layers(kind, candidates).values()])
 
-    def compute_fallback_ranges(self, claim: AggregateCandidate) -> dict[int, CountRange]:
+    def compute_fallback_ranges(self, candidate: AggregateCandidate) -> dict[int, CountRange]:
         """The ranges for the cells of a count that are not exact."""
-        if not claim.causes:
+        if not candidate.causes:
             return {}
-        layer = self._build_layer(claim.bases[-1], np.zeros_like(claim.exact))
-        earlier = [] if self._let_go else self._memory.list_layers(self._entry.ledger)
+        layer = self._build_layer(candidate.row_sets[-1], np.zeros_like(candidate.exact))
+        earlier = [] if self._ignore_history else self._history.list_layers(self._entry.ledger)
         ranges = compute_count_ranges(
-            layer, claim.causes, claim.exact, [*earlier, *self._entry.layers], self._context
+            layer, candidate.causes, candidate.exact, [*earlier, *self._entry.layers], self._context
         )
         self._entry.layers.append(replace(layer, ranges=ranges))
         return ranges
 
     def flag_code_revealing_groups(self, category: Measure, groups: GroupedRows) -> Array:
         """Flag new groups whose counts could be combined with a sum of codes from before 0.6.0 to count a rare code."""
-        earlier = [] if self._let_go else self._memory.list_layers(self._entry.ledger)
+        earlier = [] if self._ignore_history else self._history.list_layers(self._entry.ledger)
         if category not in self._solvable_rows:
             table, is_solvable = self._table, np.zeros(self._table.rows, bool)
             for old in (
@@ -138,106 +142,117 @@ class DifferencingChecker:
                 labels = labels[table.numbers]
                 rows = np.flatnonzero(old.exact[labels] & table.filled[category.column.name])
                 cells = GroupedRows.from_unsorted(rows, labels[rows], table.person[rows], old.end)
-                is_solvable |= split_by_value(category, cells).flag_rare(self._context.least)[labels]
+                is_solvable |= split_by_value(category, cells).flag_rare(self._context.min_group_size)[labels]
             self._solvable_rows[category] = is_solvable
         overlaps = groups.reduce_by_cell(self._solvable_rows[category][groups.rows], np.logical_or)
         if not overlaps.any():
             return overlaps
         released = [
-            checksum for old in filter(GROUPS.includes, earlier) for checksum in old.checksums[old.exact]
+            checksum for old in filter(GROUPS_KIND.includes, earlier) for checksum in old.checksums[old.exact]
         ]
-        return overlaps & ~np.isin(groups.reduce_by_cell(self._table.mixed_numbers[groups.rows]), released)
+        return overlaps & ~np.isin(
+            groups.reduce_by_cell(self._table.hashed_row_numbers[groups.rows]), released
+        )
 
-    def _test_related_sums(self, claims: Sequence[AggregateCandidate]) -> None:
+    def _test_related_sums(self, candidates: Sequence[AggregateCandidate]) -> None:
         sums: dict[str, dict[AggregateCandidate, AggregateLayer]] = {}
         related: set[str] = set()
-        for claim in claims:
-            if claim.sum_of and claim.exact.any():
-                name, basis = claim.sum_of
+        for candidate in candidates:
+            if candidate.sum_of and candidate.exact.any():
+                name, row_set = candidate.sum_of
                 if columns := self._table.relations.find_related(name):
-                    sums.setdefault(name, {})[claim] = self._build_layer(basis, claim.exact)
+                    sums.setdefault(name, {})[candidate] = self._build_layer(row_set, candidate.exact)
                     related |= columns
         if not sums:
             return
         self._entry = replace(self._entry, related=self._table.list_sum_families(related))
-        joint = RelatedSumsChecker(self._table, self._memory, self._context, let_go=self._let_go)
+        related_checker = RelatedSumsChecker(
+            self._table, self._history, self._context, let_go=self._ignore_history
+        )
         # Measures with released sums go first, so that a site keeps withholding the same measure.
-        for name in sorted(sums, key=lambda name: not joint.list_released(name)):
-            for claim, admitted in zip(
-                sums[name], joint.accept_safe_sums(name, list(sums[name].values())), strict=True
+        for name in sorted(sums, key=lambda name: not related_checker.list_released(name)):
+            for candidate, admitted in zip(
+                sums[name], related_checker.accept_safe_sums(name, list(sums[name].values())), strict=True
             ):
-                claim.reject_groups(~admitted, "values")
+                candidate.reject_groups(~admitted, "values")
 
     def _test_aggregate_kind(
-        self, kind: AggregateKind, claims: Sequence[AggregateCandidate], *, with_total: bool
+        self, kind: AggregateKind, candidates: Sequence[AggregateCandidate], *, with_total: bool
     ) -> list[AggregateLayer]:
         """Test all cells in one span, the largest first. Returns the layer of the table's total if that has passed."""
-        layers = self._build_exact_layers(kind, claims)
+        layers = self._build_exact_layers(kind, candidates)
         if not layers:
             return []
-        basis = next(basis for claim in claims for basis in claim.bases if basis.kind == kind)
+        row_set = next(
+            row_set for candidate in candidates for row_set in candidate.row_sets if row_set.kind == kind
+        )
         total = self._build_layer(
-            AggregateRows(kind, basis.total, basis.total, basis.amounts), np.array([False, with_total])
+            AggregateRows(kind, row_set.total, row_set.total, row_set.amounts), np.array([False, with_total])
         )
         # If the total is asked for, it stands only once.
-        tried = {basis.total: total} | layers
-        precedence = [np.full(2, _FIRST), *(_compute_precedence(cells, claims) for cells in list(tried)[1:])]
+        tried = {row_set.total: total} | layers
+        precedence = [
+            np.full(2, _TOTAL_PRECEDENCE),
+            *(_compute_precedence(cells, candidates) for cells in list(tried)[1:]),
+        ]
 
         def create_span_builder(*, is_fresh: bool) -> SpanBuilder:
-            return SpanBuilder(self._memory, self._context, kind, total.amounts, is_fresh=is_fresh)
+            return SpanBuilder(self._history, self._context, kind, total.amounts, is_fresh=is_fresh)
 
-        earlier = create_span_builder(is_fresh=self._let_go)
-        verdicts = alone = earlier.evaluate_layers(list(tried.values()), precedence)
-        places = {cells: place for place, cells in enumerate(tried) if cells in layers}
-        is_refused = any((verdicts[place] == IsolationVerdict.ISOLATES).any() for place in places.values())
+        earlier = create_span_builder(is_fresh=self._ignore_history)
+        verdicts = verdicts_without_history = earlier.evaluate_layers(list(tried.values()), precedence)
+        indexes = {cells: index for index, cells in enumerate(tried) if cells in layers}
+        is_refused = any((verdicts[index] == IsolationVerdict.ISOLATES).any() for index in indexes.values())
         if is_refused and not earlier.is_empty:
-            alone = create_span_builder(is_fresh=True).evaluate_layers(list(tried.values()), precedence)
-        for claim in (claim for claim in claims if claim.exact.any()):
-            for basis in (basis for basis in claim.bases if basis.kind == kind):
-                place, groups = places[basis.cells], basis.groups
-                for cell in np.flatnonzero(claim.exact[groups] & (verdicts[place] > 0)).tolist():
-                    claim.exact[groups[cell]] = False
-                    claim.causes[int(groups[cell])] = _get_withholding_cause(
-                        verdicts[place][cell], alone[place][cell]
+            verdicts_without_history = create_span_builder(is_fresh=True).evaluate_layers(
+                list(tried.values()), precedence
+            )
+        for candidate in (candidate for candidate in candidates if candidate.exact.any()):
+            for row_set in (row_set for row_set in candidate.row_sets if row_set.kind == kind):
+                index, groups = indexes[row_set.cells], row_set.groups
+                for cell in np.flatnonzero(candidate.exact[groups] & (verdicts[index] > 0)).tolist():
+                    candidate.exact[groups[cell]] = False
+                    candidate.causes[int(groups[cell])] = _get_withholding_cause(
+                        verdicts[index][cell], verdicts_without_history[index][cell]
                     )
         return [total] if total.exact[1] and verdicts[0][1] == IsolationVerdict.PASSES else []
 
     def _build_exact_layers(
-        self, kind: AggregateKind, claims: Sequence[AggregateCandidate]
+        self, kind: AggregateKind, candidates: Sequence[AggregateCandidate]
     ) -> dict[GroupedRows, AggregateLayer]:
         exact: dict[GroupedRows, tuple[AggregateRows, Array, Array]] = {}
-        for claim in (claim for claim in claims if claim.exact.any()):
-            for basis in (basis for basis in claim.bases if basis.kind == kind):
-                _, shown, summed = exact.get(basis.cells, (basis, False, False))
-                passed = claim.exact[basis.groups]
-                exact[basis.cells] = basis, passed | shown, (passed & bool(claim.sum_of)) | summed
+        for candidate in (candidate for candidate in candidates if candidate.exact.any()):
+            for row_set in (row_set for row_set in candidate.row_sets if row_set.kind == kind):
+                _, shown, summed = exact.get(row_set.cells, (row_set, False, False))
+                passed = candidate.exact[row_set.groups]
+                exact[row_set.cells] = row_set, passed | shown, (passed & bool(candidate.sum_of)) | summed
         return {cells: self._build_layer(*parts) for cells, parts in exact.items()}
 
-    def _build_layer(self, basis: AggregateRows, exact: Array, summed: Array = None) -> AggregateLayer:
+    def _build_layer(self, row_set: AggregateRows, exact: Array, summed: Array = None) -> AggregateLayer:
         summed = np.zeros_like(exact) if summed is None else summed
-        cells, table = basis.cells, self._table
+        cells, table = row_set.cells, self._table
         if cells not in self._planes:
             labels = np.zeros(len(self._context.owners), cells.cell.dtype)
             labels[table.numbers[cells.rows]] = cells.cell
             totals = np.array(
-                [cells.sizes, cells.sizes, cells.reduce_by_cell(table.mixed_numbers[cells.rows])], "<i8"
+                [cells.sizes, cells.sizes, cells.reduce_by_cell(table.hashed_row_numbers[cells.rows])], "<i8"
             )
             planes = self._store_array(pack_cell_labels(labels, cells.end))
             self._planes[cells] = AggregateLayer(
                 (), "rows", planes, b"", totals.tobytes(), b"", bytes(cells.end), {}
             )
-        if basis.amounts not in self._amounts:
-            self._amounts[basis.amounts] = self._store_array(basis.amounts)
-        plain = self._planes[cells]
-        counts = cells.person_counts if basis.kind.unit == "persons" else plain.sizes
+        if row_set.amounts not in self._amounts:
+            self._amounts[row_set.amounts] = self._store_array(row_set.amounts)
+        base_layer = self._planes[cells]
+        counts = cells.person_counts if row_set.kind.unit == "persons" else base_layer.sizes
         return replace(
-            plain,
-            families=basis.kind.families,
-            unit=basis.kind.unit,
-            amounts=self._amounts[basis.amounts],
-            totals=np.array([plain.sizes, counts, plain.checksums], "<i8").tobytes(),
+            base_layer,
+            families=row_set.kind.families,
+            unit=row_set.kind.unit,
+            amounts=self._amounts[row_set.amounts],
+            totals=np.array([base_layer.sizes, counts, base_layer.checksums], "<i8").tobytes(),
             shown=exact.tobytes(),
-            summed=summed.tobytes() if basis.kind.unit == "values" else b"",
+            summed=summed.tobytes() if row_set.kind.unit == "values" else b"",
         )
 
     def _store_array(self, array: bytes) -> bytes:
@@ -246,16 +261,20 @@ class DifferencingChecker:
         return name
 
 
-def _compute_precedence(cells: GroupedRows, claims: Sequence[AggregateCandidate]) -> Array:
+def _compute_precedence(cells: GroupedRows, candidates: Sequence[AggregateCandidate]) -> Array:
     """The persons of each cell. The smallest similar groups of a measure count as equal, so sites lose the same one."""
     persons = cells.person_counts
-    if not any(claim.bases[0].cells is cells for claim in claims if claim.bases and claim.bases[-1].amounts):
+    if not any(
+        candidate.row_sets[0].cells is cells
+        for candidate in candidates
+        if candidate.row_sets and candidate.row_sets[-1].amounts
+    ):
         return persons
-    is_similar = persons <= _SIMILAR * persons[persons > 0].min()
+    is_similar = persons <= _SIMILAR_SIZE_RATIO * persons[persons > 0].min()
     return np.where(is_similar, persons[is_similar].max(), persons)
 
 
-def _get_withholding_cause(verdict: int, without_earlier_answers: int) -> InexactCause:
+def _get_withholding_cause(verdict: int, verdict_without_history: int) -> InexactCause:
     if verdict == IsolationVerdict.FULL:
         return "full"
-    return "remainder" if without_earlier_answers == IsolationVerdict.ISOLATES else "earlier"
+    return "remainder" if verdict_without_history == IsolationVerdict.ISOLATES else "earlier"

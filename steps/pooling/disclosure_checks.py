@@ -15,9 +15,9 @@ import numpy as np
 from msgspec.structs import replace
 
 from comity.protocol.pooling.aggregates import (
-    ANSWER_BYTES_MAX,
     FIFTH_EDITION_CAUSES,
     GROUPS_MAX,
+    SITE_RESPONSE_BYTES_MAX,
     Aggregate,
     AggregateRow,
     Bins,
@@ -34,16 +34,16 @@ from comity.protocol.pooling.aggregates import (
 from comity.steps.pooling.bin_runs import merge_bins_into_runs
 from comity.steps.pooling.count_ranges import round_to_range
 from comity.steps.pooling.differencing_check import AggregateCandidate, AggregateRows, DifferencingChecker
-from comity.steps.pooling.layers import GROUPS, PERSONS, Array, GroupedRows
+from comity.steps.pooling.layers import GROUPS_KIND, PERSONS_KIND, Array, GroupedRows
 from comity.steps.pooling.levels import flag_countable_groups, split_by_value
 from comity.steps.pooling.measures import SOLVABLE_VALUES, Measure, flag_dominated_groups
 from comity.steps.pooling.response_history import ResponseHistory
 from comity.steps.pooling.site_table import SiteTable
 from comity.steps.tables.duckdb_types import quote_identifier
 
-WITHHELD_MAX: Final = 200
+WITHHELD_LINES_MAX: Final = 200
 """Lines about withheld figures that a site's own people get. The last line of a list that was cut says so."""
-_COUNTS: Final = ("rows", "values", "persons")
+_COUNT_KINDS: Final = ("rows", "values", "persons")
 _REASONS: Final = {
     "threshold": "it is based on too few people",
     "values": (
@@ -55,7 +55,7 @@ _REASONS: Final = {
     "memory": "the response history is lost or full, or does not recognize the table",
     "full": "the response history or this response has reached its limit for aggregates of this kind",
 }
-_FEWER_GROUPS: Final = "Group by fewer keys, use wider bins, or add a filter."
+_FEWER_GROUPS_HINT: Final = "Group by fewer keys, use wider bins, or add a filter."
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,13 +65,18 @@ class ResponseDraft:
     `withheld` has the group, the figure and the reason of all that is not exact. It must stay at the site.
     """
 
-    answer: SiteResponse
+    response: SiteResponse
     withheld: list[tuple[str, str, str]]
     entry: bytes
 
 
 def draft_response(
-    table: SiteTable, plan: QueryPlan, least: int, memory: ResponseHistory | None, *, let_go: bool = False
+    table: SiteTable,
+    plan: QueryPlan,
+    min_group_size: int,
+    history: ResponseHistory | None,
+    *,
+    let_go: bool = False,
 ) -> ResponseDraft:
     """Answer a plan. Without a usable memory, counts leave as ranges and other figures stay.
 
@@ -82,45 +87,53 @@ def draft_response(
         QuestionError: a column does not fit the terms, or the answer is too large.
     """
     for name in (table.terms.person, *plan.columns):
-        if name in table.misfits:
+        if name in table.column_errors:
             raise PooledQueryError(
                 f"The site cannot provide column {name!r}. Remove it from the query, or query other sites."
             )
-    least = max(least, table.terms.least_group)
+    min_group_size = max(min_group_size, table.terms.least_group)
     checker, totals = (
-        _create_differencing_checker(table, memory, least, let_go=let_go),
+        _create_differencing_checker(table, history, min_group_size, let_go=let_go),
         _GroupRows(table, table.all_rows),
     )
     groupings: dict[tuple[str, tuple[GroupExpression, ...]], _Grouping] = {}
-    figures: list[_AggregateBuilder] = []
+    builders: list[_AggregateBuilder] = []
     for part in (plan, *plan.parts):
         if (part.where, part.groups) not in groupings:
-            groupings[part.where, part.groups] = _Grouping(table, part, totals, least)
-        figures.append(
-            _AggregateBuilder(table, part, groupings[part.where, part.groups], totals, least, checker)
+            groupings[part.where, part.groups] = _Grouping(table, part, totals, min_group_size)
+        builders.append(
+            _AggregateBuilder(
+                table, part, groupings[part.where, part.groups], totals, min_group_size, checker
+            )
         )
     if checker is not None:
-        checker.check_candidates([claim for part in figures for claim in part.claims.values()])
-    rows, *parts = (part.build_rows() for part in figures)
-    no_others = table.terms.zeros and not figures[0].grouping.small
-    answer = SiteResponse(
-        plan, least, rows, no_others, tuple(parts), one_row_each=table.rows == table.persons
+        checker.check_candidates([candidate for part in builders for candidate in part.candidates.values()])
+    rows, *parts = (part.build_rows() for part in builders)
+    no_others = table.terms.zeros and not builders[0].grouping.small
+    response = SiteResponse(
+        plan, min_group_size, rows, no_others, tuple(parts), one_row_each=table.rows == table.persons
     )
-    if len(msgspec.json.encode(answer)) > ANSWER_BYTES_MAX:
-        raise PooledQueryError(f"The response exceeds {ANSWER_BYTES_MAX:,} bytes. {_FEWER_GROUPS}")
-    inexact = map(_describe_inexact_cells, (answer, *map(answer.get_part_response, range(len(parts)))))
+    if len(msgspec.json.encode(response)) > SITE_RESPONSE_BYTES_MAX:
+        raise PooledQueryError(
+            f"The response exceeds {SITE_RESPONSE_BYTES_MAX:,} bytes. {_FEWER_GROUPS_HINT}"
+        )
+    inexact = map(_describe_inexact_cells, (response, *map(response.get_part_response, range(len(parts)))))
     small_groups = (
-        (_format_group_label(label), "all aggregates", f"withheld: the group has fewer than {least} people")
+        (
+            _format_group_label(label),
+            "all aggregates",
+            f"withheld: the group has fewer than {min_group_size} people",
+        )
         for grouping in groupings.values()
         for label in grouping.small
     )
-    withheld = list(islice(chain(*inexact, small_groups), WITHHELD_MAX + 1))
-    if len(withheld) > WITHHELD_MAX:
-        withheld[WITHHELD_MAX - 1 :] = [("other groups", "other aggregates", "list truncated")]
-    return ResponseDraft(answer, withheld, checker.encode_history_entry() if checker else b"")
+    withheld = list(islice(chain(*inexact, small_groups), WITHHELD_LINES_MAX + 1))
+    if len(withheld) > WITHHELD_LINES_MAX:
+        withheld[WITHHELD_LINES_MAX - 1 :] = [("other groups", "other aggregates", "list truncated")]
+    return ResponseDraft(response, withheld, checker.encode_history_entry() if checker else b"")
 
 
-def downgrade_to_fifth_edition(answer: SiteResponse) -> SiteResponse:
+def downgrade_to_fifth_edition(response: SiteResponse) -> SiteResponse:
     """The same answer with only those causes and fields that Comity 0.4 reads."""
 
     def downgrade_cell(cell: Any) -> Any:
@@ -130,20 +143,22 @@ def downgrade_to_fifth_edition(answer: SiteResponse) -> SiteResponse:
             return cell
         return replace(cell, cause=FIFTH_EDITION_CAUSES.get(cell.cause, cell.cause))
 
-    rows = tuple(AggregateRow(row.group, tuple(map(downgrade_cell, row.cells))) for row in answer.rows)
+    rows = tuple(AggregateRow(row.group, tuple(map(downgrade_cell, row.cells))) for row in response.rows)
     # Only a later release asks for parts.
-    return answer if answer.parts else replace(answer, rows=rows, one_row_each=False)
+    return response if response.parts else replace(response, rows=rows, one_row_each=False)
 
 
 def _create_differencing_checker(
-    table: SiteTable, memory: ResponseHistory | None, least: int, *, let_go: bool
+    table: SiteTable, history: ResponseHistory | None, min_group_size: int, *, let_go: bool
 ) -> DifferencingChecker | None:
-    if memory is None or table.numbering is None:
+    if history is None or table.numbering is None:
         return None
-    if not memory.has_ledger(table.numbering.memory, table.numbering.ledger):
+    if not history.has_ledger(table.numbering.memory, table.numbering.ledger):
         return None
     return (
-        None if memory.is_full else DifferencingChecker(table, table.numbering, memory, least, let_go=let_go)
+        None
+        if history.is_full
+        else DifferencingChecker(table, table.numbering, history, min_group_size, let_go=let_go)
     )
 
 
@@ -151,11 +166,11 @@ def _select_listed_groups(groups: GroupedRows, is_listed: Array) -> GroupedRows:
     """The listed groups, numbered without gaps."""
     if is_listed[1:].all():
         return groups
-    kept, end = groups.filter_rows(groups.broadcast_to_rows(is_listed)), int(is_listed.sum()) + 1
+    listed_rows, end = groups.filter_rows(groups.broadcast_to_rows(is_listed)), int(is_listed.sum()) + 1
     return GroupedRows(
-        kept.rows,
-        kept.broadcast_to_rows(np.cumsum(is_listed).astype(np.min_scalar_type(end))),
-        kept.person,
+        listed_rows.rows,
+        listed_rows.broadcast_to_rows(np.cumsum(is_listed).astype(np.min_scalar_type(end))),
+        listed_rows.person,
         end,
     )
 
@@ -165,15 +180,15 @@ class _GroupRows:
 
     def __init__(self, table: SiteTable, cells: GroupedRows) -> None:
         self._table, self.cells = table, cells
-        self._behind = {"": cells}
+        self._rows_by_column = {"": cells}
 
     def get_non_null_rows(self, column: str) -> GroupedRows:
-        if column not in self._behind:
+        if column not in self._rows_by_column:
             cells, is_person = self.cells, column == self._table.terms.person
-            self._behind[column] = cells.filter_rows(
+            self._rows_by_column[column] = cells.filter_rows(
                 cells.person > 0 if is_person else self._table.filled[column][cells.rows]
             )
-        return self._behind[column]
+        return self._rows_by_column[column]
 
 
 class _Grouping:
@@ -184,7 +199,7 @@ class _Grouping:
         is_listed = groups.person_counts >= least
         listed, small = np.flatnonzero(is_listed), np.flatnonzero(~is_listed & (groups.sizes > 0))
         if len(listed) > GROUPS_MAX:
-            raise PooledQueryError(f"The response has more than {GROUPS_MAX:,} groups. {_FEWER_GROUPS}")
+            raise PooledQueryError(f"The response has more than {GROUPS_MAX:,} groups. {_FEWER_GROUPS_HINT}")
         self.groups = (
             totals
             if groups is totals.cells and len(listed)
@@ -192,7 +207,7 @@ class _Grouping:
         )
         self.labels, self.small = (
             _build_group_labels(groups, texts, listed),
-            _build_group_labels(groups, texts, small[: WITHHELD_MAX + 1]),
+            _build_group_labels(groups, texts, small[: WITHHELD_LINES_MAX + 1]),
         )
 
 
@@ -213,176 +228,198 @@ class _AggregateBuilder:
     ) -> None:
         self._table, self._plan, self.grouping, self._totals = table, plan, grouping, totals
         self._groups = grouping.groups
-        self._least, self._checker = least, checker
+        self._min_group_size, self._checker = least, checker
         self._cells: dict[Aggregate, list[Cell]] = {
-            figure: [WithheldCell("threshold")] * self._groups.cells.end for figure in plan.figures
+            aggregate: [WithheldCell("threshold")] * self._groups.cells.end for aggregate in plan.figures
         }
-        self.claims: dict[Aggregate, AggregateCandidate] = {}
-        for figure in plan.figures:
-            behind = self._groups.get_non_null_rows(figure.column)
-            passes = behind.person_counts >= least
+        self.candidates: dict[Aggregate, AggregateCandidate] = {}
+        for aggregate in plan.figures:
+            contributing_rows = self._groups.get_non_null_rows(aggregate.column)
+            passes = contributing_rows.person_counts >= least
             if table.terms.zeros:
-                self._set_cells(figure, behind.sizes == 0, self._build_zero_cell(figure))
+                self._set_cells(aggregate, contributing_rows.sizes == 0, self._build_zero_cell(aggregate))
             if not passes.any():
                 continue
             if checker is None:
-                self._fill_cells_without_history(figure, passes)
-            elif figure.kind != "squares":
-                self.claims[figure] = self._build_candidate(figure, passes)
+                self._fill_cells_without_history(aggregate, passes)
+            elif aggregate.kind != "squares":
+                self.candidates[aggregate] = self._build_candidate(aggregate, passes)
         if checker is not None:
             self._reject_code_revealing_groups(checker)
-            for figure in (figure for figure in plan.figures if figure.kind == "squares"):
-                if of_sum := self.claims.get(Aggregate("sum", figure.column)):
-                    self.claims[figure] = self._build_squares_candidate(
-                        table.measures[figure.column], of_sum.exact
+            for aggregate in (aggregate for aggregate in plan.figures if aggregate.kind == "squares"):
+                if sum_candidate := self.candidates.get(Aggregate("sum", aggregate.column)):
+                    self.candidates[aggregate] = self._build_squares_candidate(
+                        table.measures[aggregate.column], sum_candidate.exact
                     )
 
     def build_rows(self) -> tuple[AggregateRow, ...]:
         """The rows of the answer, once the claims are settled."""
-        for figure, claim in self.claims.items():
-            behind = self._groups.get_non_null_rows(figure.column)
-            if figure.kind == "squares":
+        for aggregate, candidate in self.candidates.items():
+            contributing_rows = self._groups.get_non_null_rows(aggregate.column)
+            if aggregate.kind == "squares":
                 continue
-            if figure.kind in _COUNTS:
-                self._add_counts(figure, claim)
+            if aggregate.kind in _COUNT_KINDS:
+                self._add_counts(aggregate, candidate)
                 continue
-            for cell, cause in claim.causes.items():
-                self._withhold_cells(figure, np.arange(behind.end) == cell, cause)
-            if not claim.exact.any():
+            for cell, cause in candidate.causes.items():
+                self._withhold_cells(aggregate, np.arange(contributing_rows.end) == cell, cause)
+            if not candidate.exact.any():
                 continue
-            if figure.kind == "sum":
-                self._add_sums(figure, behind, claim.exact)
+            if aggregate.kind == "sum":
+                self._add_sums(aggregate, contributing_rows, candidate.exact)
                 continue
-            measure, leaving = (
-                self._table.measures[figure.column],
-                behind.filter_rows(behind.broadcast_to_rows(claim.exact)),
+            measure, released_rows = (
+                self._table.measures[aggregate.column],
+                contributing_rows.filter_rows(contributing_rows.broadcast_to_rows(candidate.exact)),
             )
-            for cell, runs in merge_bins_into_runs(measure, leaving, self._least).items():
-                self._cells[figure][cell] = runs
+            for cell, runs in merge_bins_into_runs(measure, released_rows, self._min_group_size).items():
+                self._cells[aggregate][cell] = runs
         return tuple(
-            AggregateRow(label, tuple(self._cells[figure][cell] for figure in self._plan.figures))
+            AggregateRow(label, tuple(self._cells[aggregate][cell] for aggregate in self._plan.figures))
             for cell, label in enumerate(self.grouping.labels, 1)
         )
 
-    def _set_cells(self, figure: Aggregate, is_chosen: Array, content: Cell) -> None:
+    def _set_cells(self, aggregate: Aggregate, is_chosen: Array, content: Cell) -> None:
         for cell in _list_true_indexes(is_chosen):
-            self._cells[figure][cell] = content
+            self._cells[aggregate][cell] = content
 
-    def _withhold_cells(self, figure: Aggregate, is_chosen: Array, cause: InexactCause) -> None:
+    def _withhold_cells(self, aggregate: Aggregate, is_chosen: Array, cause: InexactCause) -> None:
         """Squares never leave without their sum."""
-        self._set_cells(figure, is_chosen, WithheldCell(cause))
-        if figure.kind == "sum" and Aggregate("squares", figure.column) in self._cells:
-            self._set_cells(Aggregate("squares", figure.column), is_chosen, WithheldCell(cause))
+        self._set_cells(aggregate, is_chosen, WithheldCell(cause))
+        if aggregate.kind == "sum" and Aggregate("squares", aggregate.column) in self._cells:
+            self._set_cells(Aggregate("squares", aggregate.column), is_chosen, WithheldCell(cause))
 
-    def _build_zero_cell(self, figure: Aggregate) -> Cell:
-        column = self._table.terms.find_column(figure.column)
-        if column and figure.kind == "bins":
+    def _build_zero_cell(self, aggregate: Aggregate) -> Cell:
+        column = self._table.terms.find_column(aggregate.column)
+        if column and aggregate.kind == "bins":
             return Bins(((len(column.edges), _build_count(0, 0)),))
-        return _build_count(0, 0) if figure.kind in _COUNTS else Sum("0", "0")
+        return _build_count(0, 0) if aggregate.kind in _COUNT_KINDS else Sum("0", "0")
 
-    def _count_by_group(self, figure: Aggregate) -> list[int]:
-        behind = self._groups.get_non_null_rows(figure.column)
-        counts: list[int] = (behind.person_counts if figure.kind == "persons" else behind.sizes).tolist()
+    def _count_by_group(self, aggregate: Aggregate) -> list[int]:
+        contributing_rows = self._groups.get_non_null_rows(aggregate.column)
+        counts: list[int] = (
+            contributing_rows.person_counts if aggregate.kind == "persons" else contributing_rows.sizes
+        ).tolist()
         return counts
 
-    def _fill_cells_without_history(self, figure: Aggregate, passes: Array) -> None:
-        if figure.kind not in _COUNTS:
-            self._set_cells(figure, passes, WithheldCell("memory"))
+    def _fill_cells_without_history(self, aggregate: Aggregate, passes: Array) -> None:
+        if aggregate.kind not in _COUNT_KINDS:
+            self._set_cells(aggregate, passes, WithheldCell("memory"))
             return
-        counts = self._count_by_group(figure)
+        counts = self._count_by_group(aggregate)
         for cell in _list_true_indexes(passes):
-            self._cells[figure][cell] = _build_count(
-                *round_to_range(counts[cell], self._least, self._least, "memory")
+            self._cells[aggregate][cell] = _build_count(
+                *round_to_range(counts[cell], self._min_group_size, self._min_group_size, "memory")
             )
 
-    def _build_candidate(self, figure: Aggregate, passes: Array) -> AggregateCandidate:
+    def _build_candidate(self, aggregate: Aggregate, passes: Array) -> AggregateCandidate:
         """A figure passes with its group, and then in its own span. A count of a key's values is a group itself."""
-        behind, all_rows = self._groups.get_non_null_rows(figure.column), self._totals.cells
+        contributing_rows, all_rows = self._groups.get_non_null_rows(aggregate.column), self._totals.cells
         group, measure = (
-            AggregateRows(GROUPS, self._groups.cells, all_rows),
-            self._table.measures.get(figure.column),
+            AggregateRows(GROUPS_KIND, self._groups.cells, all_rows),
+            self._table.measures.get(aggregate.column),
         )
-        if figure.kind == "persons":
-            return AggregateCandidate([group, AggregateRows(PERSONS, behind, all_rows)], passes)
+        if aggregate.kind == "persons":
+            return AggregateCandidate(
+                [group, AggregateRows(PERSONS_KIND, contributing_rows, all_rows)], passes
+            )
         if measure is None:
-            return AggregateCandidate([AggregateRows(GROUPS, behind, all_rows)], passes)
-        total = self._totals.get_non_null_rows(figure.column)
-        claim = AggregateCandidate(
-            [group, AggregateRows(measure.get_aggregate_kind("sum"), behind, total, measure.hashes)], passes
+            return AggregateCandidate([AggregateRows(GROUPS_KIND, contributing_rows, all_rows)], passes)
+        total = self._totals.get_non_null_rows(aggregate.column)
+        candidate = AggregateCandidate(
+            [
+                group,
+                AggregateRows(measure.get_aggregate_kind("sum"), contributing_rows, total, measure.hashes),
+            ],
+            passes,
         )
-        if figure.kind != "sum":
-            return claim
-        claim.sum_of = figure.column, claim.bases[-1]
-        is_telling = self._flag_revealing_sums(measure, behind)
+        if aggregate.kind != "sum":
+            return candidate
+        candidate.sum_of = aggregate.column, candidate.row_sets[-1]
+        is_revealing = self._flag_revealing_sums(measure, contributing_rows)
         if measure.is_category:
             # The sum and variance of codes follow from the count of each code, so those counts have to pass.
-            levels = split_by_value(measure, behind)
-            is_telling |= levels.flag_rare(self._least)
-            claim.bases.insert(1, AggregateRows(GROUPS, levels.cells, all_rows, parent=levels.parent))
-        if measure.is_unusual is not None:
-            unusual, of_all = (cells.filter_rows(measure.is_unusual[cells.rows]) for cells in (behind, total))
-            is_telling |= (unusual.sizes > 0) & (unusual.person_counts < self._least)
-            claim.bases.append(
-                AggregateRows(measure.get_aggregate_kind("unusual"), unusual, of_all, measure.hashes)
+            levels = split_by_value(measure, contributing_rows)
+            is_revealing |= levels.flag_rare(self._min_group_size)
+            candidate.row_sets.insert(
+                1, AggregateRows(GROUPS_KIND, levels.cells, all_rows, parent=levels.parent)
             )
-        self._withhold_cells(figure, passes & is_telling, "values")
-        claim.exact &= ~is_telling
-        return claim
+        if measure.is_unusual is not None:
+            unusual, unusual_in_table = (
+                cells.filter_rows(measure.is_unusual[cells.rows]) for cells in (contributing_rows, total)
+            )
+            is_revealing |= (unusual.sizes > 0) & (unusual.person_counts < self._min_group_size)
+            candidate.row_sets.append(
+                AggregateRows(
+                    measure.get_aggregate_kind("unusual"), unusual, unusual_in_table, measure.hashes
+                )
+            )
+        self._withhold_cells(aggregate, passes & is_revealing, "values")
+        candidate.exact &= ~is_revealing
+        return candidate
 
     def _build_squares_candidate(self, measure: Measure, passes: Array) -> AggregateCandidate:
         """Return the checks that squares need in addition to those of their sum."""
-        behind, total = (
+        contributing_rows, total = (
             groups.get_non_null_rows(measure.column.name) for groups in (self._groups, self._totals)
         )
-        claim = AggregateCandidate([], passes & ~flag_countable_groups(measure, behind, self._least))
+        candidate = AggregateCandidate(
+            [], passes & ~flag_countable_groups(measure, contributing_rows, self._min_group_size)
+        )
         if len(measure.frequencies) <= SOLVABLE_VALUES and not measure.is_category:
-            levels = split_by_value(measure, behind)
-            claim.bases.append(
+            levels = split_by_value(measure, contributing_rows)
+            candidate.row_sets.append(
                 AggregateRows(
                     measure.get_aggregate_kind("levels"), levels.cells, total, measure.hashes, levels.parent
                 )
             )
-        return claim
+        return candidate
 
     def _reject_code_revealing_groups(self, checker: DifferencingChecker) -> None:
         for measure in filter(None, map(self._table.measures.get, self._plan.columns)):
-            if self.claims and self._is_used_in_filter_or_grouping(measure) and measure.is_category:
-                is_solving = checker.flag_code_revealing_groups(measure, self._groups.cells)
-                for claim in self.claims.values():
-                    claim.reject_groups(is_solving, "earlier")
+            if self.candidates and self._is_used_in_filter_or_grouping(measure) and measure.is_category:
+                reveals_codes = checker.flag_code_revealing_groups(measure, self._groups.cells)
+                for candidate in self.candidates.values():
+                    candidate.reject_groups(reveals_codes, "earlier")
 
     def _is_used_in_filter_or_grouping(self, measure: Measure) -> bool:
         expressions = (self._plan.where, *(group.sql for group in self._plan.groups))
         return any(quote_identifier(measure.column.name) in sql for sql in expressions)
 
-    def _flag_revealing_sums(self, measure: Measure, behind: GroupedRows) -> Array:
+    def _flag_revealing_sums(self, measure: Measure, contributing_rows: GroupedRows) -> Array:
         if measure.has_two_values:
-            return np.ones(behind.end, bool)
-        is_telling = flag_dominated_groups(behind, measure.values[behind.rows], zeros=self._table.terms.zeros)
+            return np.ones(contributing_rows.end, bool)
+        is_revealing = flag_dominated_groups(
+            contributing_rows, measure.values[contributing_rows.rows], zeros=self._table.terms.zeros
+        )
         if measure.column.key or self._is_used_in_filter_or_grouping(measure):
-            is_telling |= flag_countable_groups(measure, behind, self._least)
-        return is_telling
+            is_revealing |= flag_countable_groups(measure, contributing_rows, self._min_group_size)
+        return is_revealing
 
-    def _add_counts(self, figure: Aggregate, claim: AggregateCandidate) -> None:
-        counts = self._count_by_group(figure)
-        for cell in _list_true_indexes(claim.exact):
-            self._cells[figure][cell] = _build_count(counts[cell], counts[cell])
+    def _add_counts(self, aggregate: Aggregate, candidate: AggregateCandidate) -> None:
+        counts = self._count_by_group(aggregate)
+        for cell in _list_true_indexes(candidate.exact):
+            self._cells[aggregate][cell] = _build_count(counts[cell], counts[cell])
         if self._checker:
-            for cell, bounds in self._checker.compute_fallback_ranges(claim).items():
-                self._cells[figure][cell] = _build_count(*bounds)
+            for cell, bounds in self._checker.compute_fallback_ranges(candidate).items():
+                self._cells[aggregate][cell] = _build_count(*bounds)
 
-    def _add_sums(self, figure: Aggregate, behind: GroupedRows, leaves: Array) -> None:
-        measure = self._table.measures[figure.column]
-        totals = measure.compute_sums(behind)
-        for cell in _list_true_indexes(leaves):
-            self._cells[figure][cell] = Sum(measure.format_sum(totals[cell]), str(behind.sizes[cell]))
-        if (of_squares := Aggregate("squares", figure.column)) in self._cells:
-            squares = measure.compute_squared_deviations(behind, totals)
-            is_spread = leaves & ~flag_dominated_groups(behind, squares, zeros=self._table.terms.zeros)
-            self._set_cells(of_squares, leaves, WithheldCell("values"))
-            texts = measure.format_sums_of_squares(behind, squares)
-            for cell in _list_true_indexes(is_spread & self.claims[of_squares].exact):
-                self._cells[of_squares][cell] = Sum(texts[cell], str(behind.sizes[cell]))
+    def _add_sums(self, aggregate: Aggregate, contributing_rows: GroupedRows, is_released: Array) -> None:
+        measure = self._table.measures[aggregate.column]
+        totals = measure.compute_sums(contributing_rows)
+        for cell in _list_true_indexes(is_released):
+            self._cells[aggregate][cell] = Sum(
+                measure.format_sum(totals[cell]), str(contributing_rows.sizes[cell])
+            )
+        if (squares_aggregate := Aggregate("squares", aggregate.column)) in self._cells:
+            squares = measure.compute_squared_deviations(contributing_rows, totals)
+            is_spread = is_released & ~flag_dominated_groups(
+                contributing_rows, squares, zeros=self._table.terms.zeros
+            )
+            self._set_cells(squares_aggregate, is_released, WithheldCell("values"))
+            texts = measure.format_sums_of_squares(contributing_rows, squares)
+            for cell in _list_true_indexes(is_spread & self.candidates[squares_aggregate].exact):
+                self._cells[squares_aggregate][cell] = Sum(texts[cell], str(contributing_rows.sizes[cell]))
 
 
 def _list_true_indexes(is_chosen: Array) -> list[int]:
@@ -396,17 +433,17 @@ def _build_count(low: int, high: int | None, cause: InexactCause = "") -> Count:
 
 def _build_group_labels(groups: GroupedRows, texts: list[Any], cells: Array) -> list[tuple[str | None, ...]]:
     parts = [part.take(groups.rows[groups.bounds[cells]]).to_pylist() for part in texts]
-    return [tuple(part[place] for part in parts) for place in range(len(cells))]
+    return [tuple(part[index] for part in parts) for index in range(len(cells))]
 
 
 def _format_group_label(label: tuple[str | None, ...]) -> str:
     return ", ".join("missing" if text is None else text for text in label) or "all rows"
 
 
-def _describe_inexact_cells(answer: SiteResponse) -> Iterator[tuple[str, str, str]]:
-    for row in answer.rows:
-        for figure, cell in zip(answer.plan.figures, row.cells, strict=True):
+def _describe_inexact_cells(response: SiteResponse) -> Iterator[tuple[str, str, str]]:
+    for row in response.rows:
+        for aggregate, cell in zip(response.plan.figures, row.cells, strict=True):
             if isinstance(cell, Count | WithheldCell) and cell.cause:
-                name = f"{figure.kind} of {figure.column}" if figure.column else figure.kind
-                fate = "reported as a range" if isinstance(cell, Count) else "withheld"
-                yield _format_group_label(row.group), name, f"{fate}: {_REASONS[cell.cause]}"
+                name = f"{aggregate.kind} of {aggregate.column}" if aggregate.column else aggregate.kind
+                treatment = "reported as a range" if isinstance(cell, Count) else "withheld"
+                yield _format_group_label(row.group), name, f"{treatment}: {_REASONS[cell.cause]}"

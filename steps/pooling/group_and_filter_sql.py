@@ -24,7 +24,7 @@ from comity.protocol.pooling.terms import Column, ColumnType, TableTerms
 from comity.steps.pooling.sql_tree import COMPARISONS, NULL, NUMBER, TRUE, SqlNode
 from comity.steps.tables.duckdb_types import quote_identifier, quote_literal
 
-_NAMED_MAX: Final = 12
+_LISTED_NAMES_MAX: Final = 12
 _COMPARED_MAX: Final = 2_000
 """Names among which the nearest is sought. Each comparison is slow."""
 _NUMERIC: Final = ("integer", "decimal", "float")
@@ -33,7 +33,7 @@ _MIRRORED: Final = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
 _NEXT_INTEGER: Final = {">": ">=", "<=": "<"}
 _CONDITIONS: Final = (*COMPARISONS.values(), "AND", "OR", "NOT", "IS", "IN", "BETWEEN", "LIKE")
 _FIRST_MONTH: Final = {"year": "1", "quarter": "quarter({0}) * 3 - 2", "month": "month({0})"}
-_BINS: Final = {
+_BINNING_EXAMPLES: Final = {
     "integer": "{0} // 10 * 10",
     "decimal": "floor({0} / 10) * 10",
     "float": "floor({0} / 10) * 10",
@@ -41,20 +41,20 @@ _BINS: Final = {
     "text": "left({0}, 3)",
     "boolean": "NOT {0}",
 }
-_CONSTANTS: Final = {
+_CONSTANT_HINTS: Final = {
     "text": "a string in single quotes",
     "date": "a date such as DATE '2024-01-31'",
     "boolean": "TRUE or FALSE",
 }
 
 
-def suggest_name(name: str, known: Sequence[str]) -> str:
+def suggest_name(name: str, known_names: Sequence[str]) -> str:
     """The name that was probably meant, or the first known names."""
-    folded = {other.casefold()[:64]: other for other in known[:_COMPARED_MAX]}
+    folded = {other.casefold()[:64]: other for other in known_names[:_COMPARED_MAX]}
     if near := get_close_matches(name.casefold()[:64], folded, 1):
         return f"Did you mean {folded[near[0]]}?"
-    more = ", and others" if len(known) > _NAMED_MAX else ""
-    return f"Available: {', '.join(known[:_NAMED_MAX]) or 'none'}{more}."
+    more = ", and others" if len(known_names) > _LISTED_NAMES_MAX else ""
+    return f"Available: {', '.join(known_names[:_LISTED_NAMES_MAX]) or 'none'}{more}."
 
 
 def require_key_or_measure(terms: TableTerms, name: str) -> Column:
@@ -75,12 +75,12 @@ def compile_group_expression(node: SqlNode, terms: TableTerms) -> GroupExpressio
 
 def compile_where_clause(node: SqlNode, terms: TableTerms) -> str:
     """The filter, which is empty if all rows count."""
-    instead = (
+    advice = (
         "Compare each key with constants, and combine conditions on different keys with AND. Instead of OR,"
         " group by both keys."
     )
     return " AND ".join(
-        _ColumnExpressionCompiler(part, terms, "condition", instead).compile_condition(part)
+        _ColumnExpressionCompiler(part, terms, "condition", advice).compile_condition(part)
         for part in _iter_conjuncts(node)
     )
 
@@ -98,7 +98,7 @@ class _ColumnExpressionCompiler:
     def __init__(self, node: SqlNode, terms: TableTerms, what: str, instead: str) -> None:
         columns = [require_key_or_measure(terms, name) for name in node.collect_texts("column")]
         if len(columns) != 1:
-            names = " and ".join(column.name for column in columns[:_NAMED_MAX]) or "none"
+            names = " and ".join(column.name for column in columns[:_LISTED_NAMES_MAX]) or "none"
             raise PooledQueryError(
                 f"Each {what} must reference exactly one key or measure (a column that the table definition"
                 f" allows you to group by or aggregate), but this one references {names}. {instead}"
@@ -108,16 +108,16 @@ class _ColumnExpressionCompiler:
     def _build_unsupported_error(self) -> PooledQueryError:
         name, edges = self._column.name, self._column.cutoffs
         if not self._column.key:
-            instead = "add `edges` to its definition"
+            advice = "add `edges` to its definition"
             if edges:
-                instead = f"compare it with {' or '.join(edges)} using >= or <"
+                advice = f"compare it with {' or '.join(edges)} using >= or <"
             return PooledQueryError(
                 f"{name} is a measure, so its individual values cannot be used for grouping or filtering."
-                f" Use {name} IS NOT NULL, or {instead}."
+                f" Use {name} IS NOT NULL, or {advice}."
             )
         return PooledQueryError(
             f"Sites do not support this expression on {name}. Use {name},"
-            f" {_BINS[self._column.type].format(name)}, or a CASE expression that compares it with"
+            f" {_BINNING_EXAMPLES[self._column.type].format(name)}, or a CASE expression that compares it with"
             " constants."
         )
 
@@ -175,8 +175,8 @@ class _ColumnExpressionCompiler:
                 return GroupExpression(
                     f"{guard} make_date(year({day}), {_FIRST_MONTH[unit.lower()].format(day)}, 1) END", "date"
                 )
-            case "strftime", (SqlNode("column"), SqlNode("string", _, "%Y" | "%Y-%m" | "%m" as form)):
-                return GroupExpression(f"{guard} strftime({day}, '{form}') END", "text")
+            case "strftime", (SqlNode("column"), SqlNode("string", _, "%Y" | "%Y-%m" | "%m" as pattern)):
+                return GroupExpression(f"{guard} strftime({day}, '{pattern}') END", "text")
             case _:
                 raise self._build_unsupported_error()
 
@@ -210,8 +210,8 @@ class _ColumnExpressionCompiler:
             return GroupExpression(f"({dividend.sql} // {divisor}{scaled})", "integer")
         return GroupExpression(f"(floor(CAST({dividend.sql} AS DOUBLE) / {divisor}){scaled})", "float")
 
-    def _parse_positive_number(self, node: SqlNode, form: str) -> str:
-        is_positive = node.kind == "number" and re.fullmatch(form, node.text) and Decimal(node.text) > 0
+    def _parse_positive_number(self, node: SqlNode, pattern: str) -> str:
+        is_positive = node.kind == "number" and re.fullmatch(pattern, node.text) and Decimal(node.text) > 0
         if not is_positive:
             raise self._build_unsupported_error()
         return _normalize_number(node.text)
@@ -230,8 +230,8 @@ class _ColumnExpressionCompiler:
                 " only strings or only numbers."
             )
         result = types.pop()
-        form = {"float": "CAST({} AS DOUBLE)", "integer": "CAST({} AS BIGINT)"}.get(result, "{}")
-        return [form.format(values[node].sql) if node in values else "NULL" for node in nodes], result
+        pattern = {"float": "CAST({} AS DOUBLE)", "integer": "CAST({} AS BIGINT)"}.get(result, "{}")
+        return [pattern.format(values[node].sql) if node in values else "NULL" for node in nodes], result
 
     def _compile_case_result(self, node: SqlNode) -> GroupExpression:
         if node.collect_texts("column"):
@@ -313,8 +313,8 @@ class _ColumnExpressionCompiler:
                     f"{text!r:.80} is not a valid value for {column.name}. {suggest_name(text, column.values)}"
                 )
 
-    def _parse_constant(self, node: SqlNode, wanted: ColumnType) -> str:
-        match wanted, node:
+    def _parse_constant(self, node: SqlNode, expected_type: ColumnType) -> str:
+        match expected_type, node:
             case _, SqlNode("null"):
                 raise PooledQueryError(
                     f"A comparison with NULL is never true. Use {self._column.name} IS NULL instead."
@@ -331,9 +331,9 @@ class _ColumnExpressionCompiler:
                     return number
             case _:
                 pass
-        instead = _CONSTANTS.get(wanted, "a number with at most 18 digits")
+        advice = _CONSTANT_HINTS.get(expected_type, "a number with at most 18 digits")
         raise PooledQueryError(
-            f"A constant compared with {self._column.name} is not valid for that column. Use {instead}."
+            f"A constant compared with {self._column.name} is not valid for that column. Use {advice}."
         )
 
 

@@ -13,9 +13,9 @@ from comity.steps.pooling.layers import Array, find_distinct_pairs, find_run_sta
 
 EIGENVALUE_MAX: Final = 0.99
 """The distance to 1 is far above all errors of rounding."""
-CIRCLES: Final = (128, 1_024)
+CIRCLE_ROW_LIMITS: Final = (128, 1_024)
 """The rows of P whose circles are computed. The larger number is tried only if the smaller one is not enough."""
-SCALINGS: Final = 4
+SCALING_ROUNDS: Final = 4
 """Rounds of circles. Later ones seldom lower the bound enough."""
 _SCALE_MIN: Final = 0.01
 
@@ -27,23 +27,23 @@ class _PersonAtomPairs(NamedTuple):
     atom: Array
     size: Array
 
-    def filter(self, wanted: Array) -> _PersonAtomPairs:
-        return _PersonAtomPairs(self.person[wanted], self.atom[wanted], self.size[wanted])
+    def filter(self, mask: Array) -> _PersonAtomPairs:
+        return _PersonAtomPairs(self.person[mask], self.atom[mask], self.size[mask])
 
 
 class IsolationCheck:
     """The persons in the rare atoms of some coordinates. Person 0 stands for all rows without an id."""
 
     def __init__(self, atom: Array, person: Array, atoms: int, least: int) -> None:
-        self._least = least
-        reach = np.sort(np.bincount(person)[1:])[1 - least :].sum()
-        may_be_rare = np.bincount(atom[person > 0], minlength=atoms) <= reach
+        self._min_group_size = least
+        max_rare_size = np.sort(np.bincount(person)[1:])[1 - least :].sum()
+        may_be_rare = np.bincount(atom[person > 0], minlength=atoms) <= max_rare_size
         chosen = may_be_rare[atom]
         pairs, sizes = np.unique(person[chosen].astype(np.int64) << 32 | atom[chosen], return_counts=True)
-        holdings = _PersonAtomPairs(pairs >> 32, pairs & 0xFFFFFFFF, sizes)
-        persons = np.bincount(holdings.atom[holdings.person > 0], minlength=atoms)
+        person_atoms = _PersonAtomPairs(pairs >> 32, pairs & 0xFFFFFFFF, sizes)
+        persons = np.bincount(person_atoms.atom[person_atoms.person > 0], minlength=atoms)
         self._is_common = ~may_be_rare | (persons >= least)
-        self._holdings = holdings.filter(~self._is_common[holdings.atom])
+        self._pairs = person_atoms.filter(~self._is_common[person_atoms.atom])
 
     def is_safe(self, merged: Array, diagonal: Array, projection: Callable[[Array], Array]) -> bool:
         """Whether no sum rests on fewer than the least group.
@@ -53,7 +53,7 @@ class IsolationCheck:
             diagonal: P's diagonal entry for a coordinate of each atom.
             projection: P for one coordinate of each of some atoms.
         """
-        if self._compute_trace_bound(self._holdings, diagonal) < EIGENVALUE_MAX:
+        if self._compute_trace_bound(self._pairs, diagonal) < EIGENVALUE_MAX:
             return True
         rare = self._select_rare_pairs(merged)
         if self._compute_trace_bound(rare, diagonal) < EIGENVALUE_MAX:
@@ -62,7 +62,7 @@ class IsolationCheck:
             return False
         bounds = (
             bound
-            for rows in CIRCLES
+            for rows in CIRCLE_ROW_LIMITS
             for bound in self._iter_gershgorin_bounds(rare, diagonal, projection, rows)
         )
         return any(bound < EIGENVALUE_MAX for bound in bounds)
@@ -73,16 +73,16 @@ class IsolationCheck:
         return persons[np.argsort(-traces, kind="stable")]
 
     def _select_rare_pairs(self, merged: Array) -> _PersonAtomPairs:
-        holdings = self._holdings
-        identified = holdings.filter(holdings.person > 0)
+        person_atoms = self._pairs
+        identified = person_atoms.filter(person_atoms.person > 0)
         atoms, _ = find_distinct_pairs(merged[identified.atom], identified.person)
-        is_rare = np.bincount(atoms, minlength=len(merged)) < self._least
+        is_rare = np.bincount(atoms, minlength=len(merged)) < self._min_group_size
         is_rare[merged[self._is_common]] = False
-        return holdings.filter(is_rare[merged[holdings.atom]])
+        return person_atoms.filter(is_rare[merged[person_atoms.atom]])
 
-    def _compute_trace_bound(self, holdings: _PersonAtomPairs, diagonal: Array) -> float:
-        persons, traces, _ = _compute_person_traces(holdings, diagonal)
-        return float(traces[persons == 0].sum() + _sum_largest(traces[persons > 0], self._least - 1))
+    def _compute_trace_bound(self, person_atoms: _PersonAtomPairs, diagonal: Array) -> float:
+        persons, traces, _ = _compute_person_traces(person_atoms, diagonal)
+        return float(traces[persons == 0].sum() + _sum_largest(traces[persons > 0], self._min_group_size - 1))
 
     def _iter_gershgorin_bounds(
         self, rare: _PersonAtomPairs, diagonal: Array, projection: Callable[[Array], Array], rows: int
@@ -99,10 +99,10 @@ class IsolationCheck:
         light = traces[~is_heavy & (persons > 0)].max(initial=0)
         light_without_id = traces[~is_heavy & (persons == 0)].sum()
         heavy = rare.filter(np.repeat(is_heavy, lengths))
-        if not len(heavy.atom) or (self._least - 1) * light + light_without_id >= EIGENVALUE_MAX:
+        if not len(heavy.atom) or (self._min_group_size - 1) * light + light_without_id >= EIGENVALUE_MAX:
             return
         entries, scale = abs(projection(heavy.atom)) * heavy.size, np.ones(len(heavy.atom))
-        for _ in range(SCALINGS):
+        for _ in range(SCALING_ROUNDS):
             circles = self._compute_gershgorin_sums(heavy.person, entries * scale / scale[:, None], light)
             yield float(circles.max() + light_without_id)
             scale *= np.maximum(circles, _SCALE_MIN)
@@ -111,26 +111,26 @@ class IsolationCheck:
         """For each row, the largest sum of its entries over any few persons that include its own."""
         starts = find_run_starts(person)
         by_person = np.add.reduceat(entries, starts, axis=1)
-        own_places = (
+        own_indexes = (
             np.arange(len(person)),
             np.repeat(np.arange(len(starts)), np.diff(starts, append=len(person))),
         )
-        circles = by_person[own_places]
-        by_person[own_places] = 0
+        circles = by_person[own_indexes]
+        by_person[own_indexes] = 0
         is_without_id = person == 0
         if is_without_id.any():
             circles += by_person[:, 0]
             by_person[:, 0] = 0
-        circles[is_without_id] += _sum_largest(by_person[is_without_id], self._least - 1, light)
-        circles[~is_without_id] += _sum_largest(by_person[~is_without_id], self._least - 2, light)
+        circles[is_without_id] += _sum_largest(by_person[is_without_id], self._min_group_size - 1, light)
+        circles[~is_without_id] += _sum_largest(by_person[~is_without_id], self._min_group_size - 2, light)
         return circles
 
 
-def _compute_person_traces(holdings: _PersonAtomPairs, diagonal: Array) -> tuple[Array, Array, Array]:
+def _compute_person_traces(person_atoms: _PersonAtomPairs, diagonal: Array) -> tuple[Array, Array, Array]:
     """The persons, the sum of their diagonal entries, and the number of their atoms."""
-    starts = find_run_starts(holdings.person)
-    traces = np.add.reduceat(diagonal[holdings.atom] * holdings.size, starts)
-    return holdings.person[starts], traces, np.diff(starts, append=len(holdings.person))
+    starts = find_run_starts(person_atoms.person)
+    traces = np.add.reduceat(diagonal[person_atoms.atom] * person_atoms.size, starts)
+    return person_atoms.person[starts], traces, np.diff(starts, append=len(person_atoms.person))
 
 
 def _sum_largest(values: Array, count: int, floor: float = 0.0) -> Array:

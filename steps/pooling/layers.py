@@ -1,4 +1,4 @@
-"""The rows behind one figure of an answer, group by group: as `Cells` of a table, and as a `Layer` in the memory."""
+"""The rows behind one figure of an answer, group by group: as `GroupedRows` of a table, and as a `AggregateLayer` in the memory."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ CountRange: TypeAlias = tuple[int, int | None, InexactCause]
 _SUM_FAMILY: Final = "sum of"
 _BINS_FAMILY: Final = "bins of"
 """Prefixes of family names. They are identifiers stored in the memory, not messages, so they must never change."""
-COUNTS: Final = "counts"
+COUNTS_FAMILY: Final = "counts"
 """The family of all counts of rows and persons. Each measure has families of its own."""
-_PIECE: Final = 16_384
+_CHUNK_SIZE: Final = 16_384
 
 
 class AggregateKind(NamedTuple):
@@ -35,33 +35,35 @@ class AggregateKind(NamedTuple):
         if self.unit != "values":
             return layer.families == self.families and self.unit in ("rows", layer.unit)
         # Its runs of bins have no amounts, and enter no span.
-        of_bins = (family.replace(_SUM_FAMILY, _BINS_FAMILY, 1) for family in self.families if layer.amounts)
-        return not {*self.families, *of_bins}.isdisjoint(layer.families)
+        bins_families = (
+            family.replace(_SUM_FAMILY, _BINS_FAMILY, 1) for family in self.families if layer.amounts
+        )
+        return not {*self.families, *bins_families}.isdisjoint(layer.families)
 
 
-GROUPS: Final = AggregateKind((COUNTS,), "rows")
-PERSONS: Final = AggregateKind((COUNTS,), "persons")
+GROUPS_KIND: Final = AggregateKind((COUNTS_FAMILY,), "rows")
+PERSONS_KIND: Final = AggregateKind((COUNTS_FAMILY,), "persons")
 
 
 def hash_splitmix64(numbers: Array) -> Array:
     """SplitMix64: spreads numbers over 64 bits, and hides nothing."""
     bits = numbers.astype(np.uint64)
     # A piece stays in the processor's cache.
-    for piece in (bits[start : start + _PIECE] for start in range(0, len(bits), _PIECE)):
-        piece[:] += np.uint64(0x9E3779B97F4A7C15)
+    for chunk in (bits[start : start + _CHUNK_SIZE] for start in range(0, len(bits), _CHUNK_SIZE)):
+        chunk[:] += np.uint64(0x9E3779B97F4A7C15)
         for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1)):
-            piece[:] ^= piece >> np.uint64(shift)
-            piece[:] *= np.uint64(factor)
+            chunk[:] ^= chunk >> np.uint64(shift)
+            chunk[:] *= np.uint64(factor)
     return bits
 
 
 def find_run_starts(*columns: Array) -> Array:
     """The positions at which a run of equal rows begins."""
-    begins = np.zeros(len(columns[0]), bool)
-    begins[:1] = True
+    is_start = np.zeros(len(columns[0]), bool)
+    is_start[:1] = True
     for column in columns:
-        begins[1:] |= column[1:] != column[:-1]
-    return np.flatnonzero(begins)
+        is_start[1:] |= column[1:] != column[:-1]
+    return np.flatnonzero(is_start)
 
 
 def concatenate_ranges(lengths: Array) -> Array:
@@ -95,10 +97,10 @@ class GroupedRows:
         order = np.argsort(cell, kind="stable")
         return cls(rows[order], cell[order], person[order], end)
 
-    def filter_rows(self, wanted: Array) -> GroupedRows:
-        if wanted.all():
+    def filter_rows(self, mask: Array) -> GroupedRows:
+        if mask.all():
             return self
-        return GroupedRows(self.rows[wanted], self.cell[wanted], self.person[wanted], self.end)
+        return GroupedRows(self.rows[mask], self.cell[mask], self.person[mask], self.end)
 
     def broadcast_to_rows(self, by_cell: Array) -> Array:
         """For each row, the value of its cell."""
@@ -141,7 +143,7 @@ class AggregateLayer(msgspec.Struct, frozen=True, dict=True, omit_defaults=True)
     """A figure as the memory keeps it. Cell 0 holds all rows that are not behind the figure.
 
     Attributes:
-        families, unit: its `Kind`. The unit `values` counts the rows behind a figure about a measure.
+        families, unit: its `AggregateKind`. The unit `values` counts the rows behind a figure about a measure.
         planes: names the stored array with the cell of each row number, see `packed`.
         amounts: for a measure, names the stored array with the hash of the value of each row number.
         totals: for each cell its rows, its count, and the sum of its mixed row numbers, which stands for its rows.

@@ -23,25 +23,25 @@ def require_matching_leading_zeros(table: Table, permitted: PermittedOutput) -> 
     """Raises: ConfigError: a list has an id that the table has only with other leading zeros."""
     if permitted.values is None:
         return
-    for change in resolve_column_obligations(table.column_names, permitted):
-        if change.code != WITHOUT_LISTED:
+    for obligation in resolve_column_obligations(table.column_names, permitted):
+        if obligation.code != WITHOUT_LISTED:
             continue
-        cells = decode_dictionary(replace_view_types(table.select([change.column])).column(0))
+        cells = decode_dictionary(replace_view_types(table.select([obligation.column])).column(0))
         if pa.types.is_null(cells.type) or isinstance(cells.type, pa.BaseExtensionType):
             continue
-        ids = normalize_person_ids(pc.unique(cells), change.column)
+        ids = normalize_person_ids(pc.unique(cells), obligation.column)
         ids = ids.filter(pc.ascii_is_decimal(ids))
         if not len(ids):
             continue
-        stays = build_row_filter(change, permitted.values)
-        bare = pc.ascii_ltrim(ids.filter(stays(ids)), "0")
+        is_row_kept = build_row_filter(obligation, permitted.values)
+        unpadded = pc.ascii_ltrim(ids.filter(is_row_kept(ids)), "0")
         for width in range(1, DIGITS_MAX + 1):
-            short = bare if width == 1 else bare.filter(pc.less(pc.binary_length(bare), width))
+            short = unpadded if width == 1 else unpadded.filter(pc.less(pc.binary_length(unpadded), width))
             padded = pc.ascii_lpad(short, width, "0")
             absent = padded.filter(pc.invert(pc.is_in(padded, value_set=ids)))
-            if stays(absent).false_count:
+            if is_row_kept(absent).false_count:
                 raise ConfigError(
-                    f"An ID in the list {change.amount} appears in column {change.column} with a different"
+                    f"An ID in the list {obligation.value} appears in column {obligation.column} with a different"
                     " number of leading zeros, so that person would not be excluded. Store the IDs as"
                     " strings, in the same format in both places."
                 )

@@ -22,19 +22,22 @@ class ValueSubgroups(NamedTuple):
     def count_values(self) -> Array:
         return np.bincount(self.parent[1:], minlength=self.end)
 
-    def flag_rare(self, least: int) -> Array:
+    def flag_rare(self, min_group_size: int) -> Array:
         """Flag the groups in which some value has fewer than `least` persons."""
-        return np.bincount(self.parent[1:][self.cells.person_counts[1:] < least], minlength=self.end) > 0
+        return (
+            np.bincount(self.parent[1:][self.cells.person_counts[1:] < min_group_size], minlength=self.end)
+            > 0
+        )
 
 
 def split_by_value(measure: Measure, groups: GroupedRows) -> ValueSubgroups:
     codes, distinct = pd.factorize(measure.values[groups.rows], sort=True)
-    slots, pairs = pd.factorize(groups.cell.astype(np.int64) * len(distinct) + codes, sort=True)
-    cells = GroupedRows.from_unsorted(groups.rows, slots + 1, groups.person, len(pairs) + 1)
+    subgroup_ids, pairs = pd.factorize(groups.cell.astype(np.int64) * len(distinct) + codes, sort=True)
+    cells = GroupedRows.from_unsorted(groups.rows, subgroup_ids + 1, groups.person, len(pairs) + 1)
     return ValueSubgroups(cells, np.append(0, pairs // max(1, len(distinct))), groups.end)
 
 
-def flag_countable_groups(measure: Measure, groups: GroupedRows, least: int) -> Array:
+def flag_countable_groups(measure: Measure, groups: GroupedRows, min_group_size: int) -> Array:
     """Flag the groups with so few values that their sum and variance could reveal the count of a rare value."""
     lengths = np.minimum(groups.sizes, _PREVIEW_ROWS)
     first = np.repeat(groups.bounds[:-1], lengths) + concatenate_ranges(lengths)
@@ -42,6 +45,6 @@ def flag_countable_groups(measure: Measure, groups: GroupedRows, least: int) -> 
     may_have_few = split_by_value(measure, preview).count_values() <= CODES_MAX
     levels = split_by_value(measure, groups.filter_rows(groups.broadcast_to_rows(may_have_few)))
     values, persons = levels.count_values(), levels.cells.person_counts
-    rare_persons = np.bincount(levels.parent, persons * (persons < least), groups.end)
-    is_solvable = (values <= SOLVABLE_VALUES) | ((values <= CODES_MAX) & (rare_persons < least))
-    return levels.flag_rare(least) & is_solvable
+    rare_persons = np.bincount(levels.parent, persons * (persons < min_group_size), groups.end)
+    is_solvable = (values <= SOLVABLE_VALUES) | ((values <= CODES_MAX) & (rare_persons < min_group_size))
+    return levels.flag_rare(min_group_size) & is_solvable

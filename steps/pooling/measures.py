@@ -9,7 +9,7 @@ from fractions import Fraction
 from functools import cached_property
 from typing import Any, Final, Literal
 
-from comity.protocol.pooling.terms import LEAST_GROUP, Column
+from comity.protocol.pooling.terms import GROUP_SIZE_MIN, Column
 from comity.steps.pooling.layers import AggregateKind, Array, GroupedRows, np
 from comity.steps.tables.pandas_types import pa, pc
 
@@ -43,7 +43,7 @@ class Measure:
         hashed: Callable[[], bytes],
         keys: Sequence[Any],
     ) -> None:
-        self.column, self.names, self._hashed, self._cells = column, names, hashed, cells
+        self.column, self.names, self._compute_hashes, self._cells = column, names, hashed, cells
         self._keys = keys
         self._places = column.places if column.type == "decimal" else 0
         filled = cells.fill_null(0)
@@ -53,10 +53,16 @@ class Measure:
             self.values = low_words[: len(filled)].copy()
         else:
             self.values = filled.to_numpy()
-        known = self.values[cells.is_valid().to_numpy(zero_copy_only=False)]
-        middle = np.partition(known, len(known) // 2)[len(known) // 2] if len(known) else 0
-        self.is_unusual: Array = self.values != middle if 2 * (known == middle).sum() > len(known) else None
-        others = known[known != middle]
+        non_null_values = self.values[cells.is_valid().to_numpy(zero_copy_only=False)]
+        middle = (
+            np.partition(non_null_values, len(non_null_values) // 2)[len(non_null_values) // 2]
+            if len(non_null_values)
+            else 0
+        )
+        self.is_unusual: Array = (
+            self.values != middle if 2 * (non_null_values == middle).sum() > len(non_null_values) else None
+        )
+        others = non_null_values[non_null_values != middle]
         self.has_two_values = len(others) > 0 and bool((others == others[0]).all())
 
     def get_aggregate_kind(self, span: Literal["sum", "unusual", "levels"]) -> AggregateKind:
@@ -88,7 +94,7 @@ class Measure:
     @cached_property
     def hashes(self) -> bytes:
         """The hash of the value of each row number."""
-        return self._hashed()
+        return self._compute_hashes()
 
     @cached_property
     def bins(self) -> Array:
@@ -141,7 +147,7 @@ def _count_frequencies(cells: Any) -> Array:
 def _has_few_codes(frequencies: Array) -> bool:
     # The ages of ten patients are few values too, but they rarely repeat.
     is_repeating = frequencies.sum() >= 2 * len(frequencies)
-    return bool(is_repeating and frequencies[:-CODES_MAX].sum() < LEAST_GROUP)
+    return bool(is_repeating and frequencies[:-CODES_MAX].sum() < GROUP_SIZE_MIN)
 
 
 def flag_dominated_groups(cells: GroupedRows, amounts: Array, *, zeros: bool) -> Array:
@@ -152,12 +158,15 @@ def flag_dominated_groups(cells: GroupedRows, amounts: Array, *, zeros: bool) ->
     persons, amounts = cells.by_person, amounts.astype(float)
     dominated = np.zeros(cells.end, bool)
     for signed in (abs(amounts), amounts) if (amounts < 0).any() else (amounts,):
-        held = abs(np.add.reduceat(signed, cells.person_starts))
-        total, largest = persons.reduce_by_cell(held), persons.reduce_by_cell(held, np.maximum)
-        is_largest = held == persons.broadcast_to_rows(largest)
-        held[is_largest] = 0
+        person_totals = abs(np.add.reduceat(signed, cells.person_starts))
+        total, largest = (
+            persons.reduce_by_cell(person_totals),
+            persons.reduce_by_cell(person_totals, np.maximum),
+        )
+        is_largest = person_totals == persons.broadcast_to_rows(largest)
+        person_totals[is_largest] = 0
         is_tied = np.bincount(persons.cell[is_largest], minlength=cells.end) > 1
-        second = np.where(is_tied, largest, persons.reduce_by_cell(held, np.maximum))
+        second = np.where(is_tied, largest, persons.reduce_by_cell(person_totals, np.maximum))
         # The margin keeps rounding, and so the order of the rows, from deciding at exactly the limit.
         dominated |= 100 * (largest + second) > DOMINANT_PERCENT * total * (1 + 1e-12)
         if not zeros:

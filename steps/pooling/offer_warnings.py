@@ -11,16 +11,18 @@ from comity.steps.pooling.site_table import SiteTable
 from comity.steps.tables.duckdb_types import quote_identifier
 
 
-def describe_risks(table: SiteTable, least: int, excluded: Collection[str]) -> Iterator[str]:
+def describe_risks(table: SiteTable, min_group_size: int, excluded: Collection[str]) -> Iterator[str]:
     """Yield warnings about the offered columns. `excluded` are the columns passed to `--without`."""
     columns = [
         column
         for column in table.terms.columns
         if column.name in table.filled and column.name not in excluded
     ]
-    if keys := [column.name for column in columns if column.key and _has_small_group(table, column, least)]:
+    if keys := [
+        column.name for column in columns if column.key and _has_small_group(table, column, min_group_size)
+    ]:
         yield (
-            f"These keys have a value (or a missing value) that is shared by fewer than {least} people:"
+            f"These keys have a value (or a missing value) that is shared by fewer than {min_group_size} people:"
             f" {', '.join(keys)}. A query that groups by such a key may also have its next smallest group"
             " withheld. Fix any missing values or typos before the first query. Requesters can infer these"
             " people's values for other keys, so use --without to keep a column such as a rare diagnosis"
@@ -33,13 +35,13 @@ def describe_risks(table: SiteTable, least: int, excluded: Collection[str]) -> I
             reported.update(related)
             yield (
                 f"These columns are linearly related: {', '.join(related)}. If their sums would differ by"
-                f" the values of fewer than {least} people, for example because of a dropout, the most"
+                f" the values of fewer than {min_group_size} people, for example because of a dropout, the most"
                 " recently requested sum and mean are withheld. To avoid this, offer only rows that have"
                 " values in all of these columns."
             )
 
 
-def _has_small_group(table: SiteTable, column: Column, least: int) -> bool:
+def _has_small_group(table: SiteTable, column: Column, min_group_size: int) -> bool:
     """Return whether a category has a rare value. A quantity such as age is checked only for missing values."""
     measure, name = table.measures.get(column.name), quote_identifier(column.name)
     is_category = measure is not None and measure.is_category
@@ -49,6 +51,6 @@ def _has_small_group(table: SiteTable, column: Column, least: int) -> bool:
     groups, _ = table.filter_and_group(
         QueryPlan(table.terms.name, (), "", get_column_grouping(column)[0] or (fallback,), ())
     )
-    rare_rows = int(groups.sizes[groups.person_counts < least].sum())
+    rare_rows = int(groups.sizes[groups.person_counts < min_group_size].sum())
     # A number that is rare in most rows is a quantity too, and queries will group it into bins.
     return rare_rows > 0 and (column.type == "text" or 2 * rare_rows <= table.rows)

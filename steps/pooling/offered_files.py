@@ -10,17 +10,17 @@ from typing import Any, Final
 from comity.protocol.errors import ConfigError
 from comity.steps.tables import csv_cells
 from comity.steps.tables.arrow import Table, parse_written_table
-from comity.steps.tables.csv_normalization import NOTHING, NUMBERS, normalize_csv
+from comity.steps.tables.csv_normalization import MISSING_VALUE_PATTERN, NUMBER_PATTERNS, normalize_csv
 from comity.steps.tables.formats import CsvSettings, FileFormatError, UnwritableError, build_unwritable_error
 from comity.steps.tables.pandas_types import get_schema_metadata, pc
 
-_CURE: Final = (
+_FORMAT_ADVICE: Final = (
     "Save the file as Parquet, or as UTF-8 CSV with comma separators, decimal points, and column names in"
     " the first line."
 )
 _TOTAL: Final = re.compile(r"\s*((grand )?totals?|sum|summe|gesamt):?\s*", re.IGNORECASE)
 _BARE_NA: Final = re.compile(rb'("[^"]*")|(?<=[,\n])NA(?=[,\r\n]|\Z)')
-_ASSUMED: Final = b"comity: assumed encoding"
+_ASSUMED_ENCODING_KEY: Final = b"comity: assumed encoding"
 """The entry in a table's metadata with the encoding that was assumed for its file."""
 
 
@@ -40,19 +40,21 @@ def read_offered_file(path: Path, encoding: str = "") -> Table:
     except FileFormatError as exc:
         # The encoding is the only reader setting that an offer supports.
         advice = {"": exc.advice, "encoding": "Specify the file's encoding with --encoding."}
-        raise ConfigError(f"{path}: {exc.problem} {advice.get(exc.setting, _CURE)}".rstrip()) from None
+        raise ConfigError(
+            f"{path}: {exc.problem} {advice.get(exc.setting, _FORMAT_ADVICE)}".rstrip()
+        ) from None
     except UnwritableError as exc:
         raise ConfigError(f"{path}: {exc}") from None
 
 
 def describe_assumed_encoding(table: Table) -> list[str]:
     """A sentence if `read_offered` had to assume the encoding of this table's file."""
-    encoding = get_schema_metadata(table.schema).get(_ASSUMED, b"").decode(errors="replace")
-    sentence = (
+    encoding = get_schema_metadata(table.schema).get(_ASSUMED_ENCODING_KEY, b"").decode(errors="replace")
+    message = (
         f"The file is not UTF-8, so Comity assumed that it is {encoding}. If it uses a different encoding,"
         " specify it with --encoding, such as `--encoding cp1250` for Central European Windows."
     )
-    return [sentence] if encoding else []
+    return [message] if encoding else []
 
 
 def _parse_csv(data: bytes, settings: CsvSettings) -> Table:
@@ -63,11 +65,13 @@ def _parse_csv(data: bytes, settings: CsvSettings) -> Table:
             table = _parse_csv(data, exc.retry)
             if exc.setting != "encoding" or not exc.retry.encoding:
                 return table
-            metadata = {**get_schema_metadata(table.schema), _ASSUMED: exc.retry.encoding}
+            metadata = {**get_schema_metadata(table.schema), _ASSUMED_ENCODING_KEY: exc.retry.encoding}
             return table.replace_schema_metadata(metadata)
         if exc.setting != "decimal":
             raise
-        table = _choose_decimal_format(*(_parse_csv(data, replace(settings, decimal=sign)) for sign in ".,"))
+        table = _choose_decimal_format(
+            *(_parse_csv(data, replace(settings, decimal=separator)) for separator in ".,")
+        )
         if table is None:
             raise
         return table
@@ -110,4 +114,6 @@ def _choose_decimal_format(with_point: Table, with_comma: Table) -> Table | None
 
 
 def _is_numeric_column(column: Any) -> bool:
-    return bool(pc.all(pc.match_substring_regex(column, f"{NUMBERS['.']}|{NOTHING}")).as_py())
+    return bool(
+        pc.all(pc.match_substring_regex(column, f"{NUMBER_PATTERNS['.']}|{MISSING_VALUE_PATTERN}")).as_py()
+    )

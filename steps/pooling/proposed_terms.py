@@ -1,7 +1,7 @@
 """Proposes a table's person, keys, measures and bins from a sample, for `comity coalition invite --table`.
 
 The sample may be real data, and all members read the terms.
-So the terms list only values that `LEAST_GROUP` persons share, and as many persons lie at or beyond each edge of a bin.
+So the terms list only values that `GROUP_SIZE_MIN` persons share, and as many persons lie at or beyond each edge of a bin.
 A key is not hidden from askers. So a number with many values becomes a key only if its name shows the need.
 """
 
@@ -15,7 +15,7 @@ from decimal import Decimal
 from typing import Any, Final
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.pooling.terms import LEAST_GROUP, Column, ColumnType, TableTerms
+from comity.protocol.pooling.terms import GROUP_SIZE_MIN, Column, ColumnType, TableTerms
 from comity.protocol.serialization.toml_document import suggest_closest_name
 from comity.protocol.serialization.toml_values import quote_toml_string
 from comity.steps.pooling.column_conversion import as_text, convert_to_table_terms
@@ -24,10 +24,10 @@ from comity.steps.tables.pandas_types import pa, pc
 
 EACH_ROW: Final = "none"
 """In place of the person's column: each row is a person."""
-LISTED_MAX: Final = 12
+LISTED_VALUES_MAX: Final = 12
 """A key with more values probably has further values at other sites."""
 _BINS: Final = 25
-_TAIL: Final = 50
+_TAIL_DIVISOR: Final = 50
 """At least one person in so many lies beyond the outer edges."""
 _CATEGORY_CHARS_MAX: Final = 60
 _TWO_VALUES: Final = 2
@@ -67,7 +67,7 @@ class ProposedTable:
     person: str | None
     keys: dict[str, str] = field(default_factory=dict[str, str])
     measures: dict[str, str] = field(default_factory=dict[str, str])
-    left_out: dict[str, str] = field(default_factory=dict[str, str])
+    excluded: dict[str, str] = field(default_factory=dict[str, str])
     unlisted: list[str] = field(default_factory=list[str])
 
 
@@ -86,22 +86,22 @@ def propose_table(sample: Any, person: str, personal: Mapping[str, str]) -> Prop
     )
     persons = pa.array(range(len(sample)))
     if proposed.person:
-        fitted = convert_to_table_terms(
-            sample, TableTerms("sample", (), LEAST_GROUP, 1, proposed.person), {}, {}
+        converted = convert_to_table_terms(
+            sample, TableTerms("sample", (), GROUP_SIZE_MIN, 1, proposed.person), {}, {}
         )
-        if fitted.misfits:
-            raise ConfigError(" ".join(fitted.misfits.values()))
-        persons = fitted.table[0]
+        if converted.errors:
+            raise ConfigError(" ".join(converted.errors.values()))
+        persons = converted.table[0]
     for name in (name for name in sample.column_names if name != proposed.person):
         if reason := personal.get(name) or _explain_exclusion_by_name(name, sample[name], proposed.person):
-            proposed.left_out[name] = reason
+            proposed.excluded[name] = reason
             continue
         values, column_type = _infer_column_type(sample[name])
         pairs = pa.table({"value": values, "person": persons}).drop_null()
         if reason := _explain_exclusion_as_identifier(
             name, pairs, column_type
         ) or _explain_exclusion_by_values(pairs, column_type):
-            proposed.left_out[name] = reason
+            proposed.excluded[name] = reason
         else:
             _propose_column(proposed, name, pairs, column_type)
     return proposed
@@ -155,21 +155,23 @@ def _may_identify_person(name: str, cells: Any) -> bool:
     """Whether the column may identify persons. A few codes that many rows share, as in `lesion_number`, do not."""
     if _MAY_BE_PERSON.fullmatch(_normalize_column_name(name)):
         return True
-    if _count_distinct(cells) <= min(LISTED_MAX, len(cells) // LEAST_GROUP):
+    if _count_distinct(cells) <= min(LISTED_VALUES_MAX, len(cells) // GROUP_SIZE_MIN):
         return False
     return _is_identifier(name)
 
 
 def _explain_exclusion_by_name(name: str, cells: Any, person: str | None) -> str:
-    words = _normalize_column_name(name)
+    normalized_name = _normalize_column_name(name)
     # Without the person's column, one person's rows would look like persons who share a value.
-    names_person = person is None and (_PERSON.fullmatch(words) or _MAY_BE_PERSON.fullmatch(words))
+    suggests_person_id = person is None and (
+        _PERSON.fullmatch(normalized_name) or _MAY_BE_PERSON.fullmatch(normalized_name)
+    )
     reasons = {
-        "an identifier": names_person
-        and not _BARE_NUMBER.fullmatch(words)
+        "an identifier": suggests_person_id
+        and not _BARE_NUMBER.fullmatch(normalized_name)
         and _count_distinct(cells) > _TWO_VALUES,
-        "a row number": _ROW_NUMBER.fullmatch(words) and not name.isdecimal(),
-        "free text": _FREE_TEXT.fullmatch(words),
+        "a row number": _ROW_NUMBER.fullmatch(normalized_name) and not name.isdecimal(),
+        "free text": _FREE_TEXT.fullmatch(normalized_name),
     }
     return next((reason for reason, applies in reasons.items() if applies), "")
 
@@ -181,17 +183,17 @@ def _infer_column_type(cells: Any) -> tuple[Any, str]:
     if pa.types.is_decimal(cells.type):
         columns[0] = Column("value", "decimal", places=min(max(cells.type.scale, 0), 9))
     for column in columns:
-        fitted = convert_to_table_terms(
-            pa.table({"value": cells}), TableTerms("sample", (column,), LEAST_GROUP, 1), {}, {}
+        converted = convert_to_table_terms(
+            pa.table({"value": cells}), TableTerms("sample", (column,), GROUP_SIZE_MIN, 1), {}, {}
         )
-        if fitted.misfits:
+        if converted.errors:
             continue
         is_code = column.type in ("integer", "float") and has_regex_match(as_text(cells), "^0[0-9]")
         # A column with only `F` may be a sex.
         is_letter = (
-            column.type == "boolean" and cells.type != pa.bool_() and _count_distinct(fitted.table[0]) == 1
+            column.type == "boolean" and cells.type != pa.bool_() and _count_distinct(converted.table[0]) == 1
         )
-        return (as_text(cells), "text") if is_code or is_letter else (fitted.table[0], column.type)
+        return (as_text(cells), "text") if is_code or is_letter else (converted.table[0], column.type)
     return cells, ""
 
 
@@ -199,12 +201,12 @@ def _explain_exclusion_as_identifier(name: str, pairs: Any, column_type: str) ->
     if not column_type:
         return ""
     distinct = _count_distinct(pairs["value"])
-    holders = len(pairs.group_by(["value", "person"]).aggregate([]))
+    value_person_pairs = len(pairs.group_by(["value", "person"]).aggregate([]))
     if _is_identifier(name):
-        return "an identifier" if holders < LEAST_GROUP * distinct else ""
+        return "an identifier" if value_person_pairs < GROUP_SIZE_MIN * distinct else ""
     if not _is_integer_column(pairs, column_type):
         return ""
-    if holders > distinct:
+    if value_person_pairs > distinct:
         return ""
     lengths = pc.unique(pc.utf8_length(as_text(pairs["value"]))).to_pylist()
     if len(lengths) != 1:
@@ -225,31 +227,33 @@ def _explain_exclusion_by_values(pairs: Any, column_type: str) -> str:
     distinct = _count_distinct(values)
     if column_type == "text":
         is_long = pc.mean(pc.utf8_length(values)).as_py() > _CATEGORY_CHARS_MAX
-        is_single = distinct > max(LISTED_MAX, _count_distinct(pairs["person"]) * 4 // 5)
-        return "free text or an identifier" if is_long or is_single else ""
-    if (column_type, distinct) == ("integer", max(len(values), LEAST_GROUP)):
+        is_mostly_unique = distinct > max(LISTED_VALUES_MAX, _count_distinct(pairs["person"]) * 4 // 5)
+        return "free text or an identifier" if is_long or is_mostly_unique else ""
+    if (column_type, distinct) == ("integer", max(len(values), GROUP_SIZE_MIN)):
         return "a row number" if pc.max(values).as_py() - pc.min(values).as_py() < distinct else ""
     return ""
 
 
 def _propose_column(proposed: ProposedTable, name: str, pairs: Any, column_type: str) -> None:
-    shared = pairs.group_by("value").aggregate([("person", "count_distinct")])
+    persons_per_value = pairs.group_by("value").aggregate([("person", "count_distinct")])
     places = f", places = {pairs['value'].type.scale}" if column_type == "decimal" else ""
     is_whole = _is_integer_column(pairs, column_type)
-    is_key, is_measure = _infer_column_roles(name, column_type, len(shared), is_whole=is_whole)
+    is_key, is_measure = _infer_column_roles(name, column_type, len(persons_per_value), is_whole=is_whole)
 
-    def format_toml_value(more: str) -> str:
-        return f'{{ type = "{column_type}"{more} }}' if more else quote_toml_string(column_type)
+    def format_toml_value(extra_fields: str) -> str:
+        return (
+            f'{{ type = "{column_type}"{extra_fields} }}' if extra_fields else quote_toml_string(column_type)
+        )
 
     if is_measure:
         proposed.measures[name] = format_toml_value(places + _propose_bins(pairs, is_whole=is_whole))
     if is_key:
         proposed.keys[name] = format_toml_value(places)
     # A single value, such as the name of the site, differs elsewhere.
-    if not 1 < len(shared) <= LISTED_MAX:
+    if not 1 < len(persons_per_value) <= LISTED_VALUES_MAX:
         return
-    values = sorted(shared["value"].to_pylist())
-    is_common = pc.min(shared["person_count_distinct"]).as_py() >= LEAST_GROUP
+    values = sorted(persons_per_value["value"].to_pylist())
+    is_common = pc.min(persons_per_value["person_count_distinct"]).as_py() >= GROUP_SIZE_MIN
     if all((column_type == "text", is_common)):
         proposed.keys[name] = f"[{', '.join(map(quote_toml_string, values))}]"
     if not is_whole:
@@ -263,7 +267,7 @@ def _propose_column(proposed: ProposedTable, name: str, pairs: Any, column_type:
         return
     proposed.unlisted.append(name)
     # A Table 1 would average unlisted codes instead of counting them. In a tiny sample, any number has few values.
-    is_category = pc.mean(shared["person_count_distinct"]).as_py() >= LEAST_GROUP
+    is_category = pc.mean(persons_per_value["person_count_distinct"]).as_py() >= GROUP_SIZE_MIN
     if is_category and not _AGE_OR_TIME.fullmatch(_normalize_column_name(name)):
         proposed.measures.pop(name, None)
 
@@ -274,7 +278,7 @@ def _infer_column_roles(name: str, column_type: str, distinct: int, *, is_whole:
         return True, False
     if distinct <= _TWO_VALUES:
         return True, False
-    if all((is_whole, distinct <= LISTED_MAX)):
+    if all((is_whole, distinct <= LISTED_VALUES_MAX)):
         return True, True
     if _is_identifier(name):
         return True, False
@@ -286,15 +290,17 @@ def _infer_column_roles(name: str, column_type: str, distinct: int, *, is_whole:
 
 def _propose_bins(pairs: Any, *, is_whole: bool) -> str:
     """Round edges, within the range that is left without the persons with the lowest and the highest values."""
-    ends = pairs.group_by("person").aggregate([("value", "min"), ("value", "max")])
-    tail = max(LEAST_GROUP, len(ends) // _TAIL)
-    if len(ends) <= 2 * tail:
+    extremes = pairs.group_by("person").aggregate([("value", "min"), ("value", "max")])
+    tail = max(GROUP_SIZE_MIN, len(extremes) // _TAIL_DIVISOR)
+    if len(extremes) <= 2 * tail:
         return ""
-    low = Decimal(str(ends["value_min"].sort()[tail].as_py()))
-    high = Decimal(str(ends["value_max"].sort()[-tail - 1].as_py()))
+    low = Decimal(str(extremes["value_min"].sort()[tail].as_py()))
+    high = Decimal(str(extremes["value_max"].sort()[-tail - 1].as_py()))
     if not -(10**15) < float(low) < float(high) < 10**15:
         return ""
-    least = max((high - low) / _BINS, Decimal(1 if is_whole else "1e-9"))
-    step = next(step for digit in (1, 2, 5, 10) if (step := Decimal(digit).scaleb(least.adjusted())) >= least)
+    min_step = max((high - low) / _BINS, Decimal(1 if is_whole else "1e-9"))
+    step = next(
+        step for digit in (1, 2, 5, 10) if (step := Decimal(digit).scaleb(min_step.adjusted())) >= min_step
+    )
     start, end = math.ceil(low / step) * step, math.floor(high / step) * step
     return f", bins = {{ from = {start:f}, to = {end:f}, step = {step:f} }}" if start < end else ""

@@ -19,7 +19,7 @@ from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.storage.disk.sealed_files import create_sealing_writer
 from comity.steps.storage.interfaces import MeasuredVersion
 
-COUNTS: Final = "counts"
+COUNTS_COLUMN: Final = "counts"
 """The column that figures have even if the question names none."""
 
 
@@ -28,33 +28,41 @@ def build_aggregates_output_spec(
 ) -> OutputSpec:
     """Rules see figures as a table of the columns that the question uses. `sources` has their names in the input."""
     notes = [ColumnAnnotationSpec(name, sources=[sources[name]]) for name in plan.columns if name in sources]
-    columns = list(plan.columns) or [COUNTS]
+    columns = list(plan.columns) or [COUNTS_COLUMN]
     return OutputSpec(asset, "", columns, media_type, reversible=True, samples=False, column_notes=notes)
 
 
 def require_unrestricted_output(
-    course: StepLifecycle, output: PermittedOutput, met: Sequence[CodedReason] = ()
+    lifecycle: StepLifecycle, output: PermittedOutput, applied_obligations: Sequence[CodedReason] = ()
 ) -> None:
     """Refuse a permit that restricts figures: they cannot lose a column or a person afterwards.
 
     The step must be staged and not kept apart, with all columns. Its only obligations may be value obligations in
     `met`, which were applied to the rows behind the figures.
     """
-    answer = course.answer
-    if answer.way != "staged" or answer.apart:
+    response = lifecycle.response
+    if response.way != "staged" or response.apart:
         text = (
             "The step's output would be kept separate from production data, so its aggregates could not be"
-            f" used: {answer.way_reason}"
+            f" used: {response.way_reason}"
         )
-        raise StepRefused(text, [CodedReason("way_not_possible", message=text)], answer)
-    applied = [(term.code, term.parameters) for term in met if term.code in VALUE_OBLIGATIONS]
-    unmet = [term for term in output.obligations if (term.code, term.parameters) not in applied]
+        raise StepRefused(text, [CodedReason("way_not_possible", message=text)], response)
+    applied = [
+        (obligation.code, obligation.parameters)
+        for obligation in applied_obligations
+        if obligation.code in VALUE_OBLIGATIONS
+    ]
+    unmet = [
+        obligation
+        for obligation in output.obligations
+        if (obligation.code, obligation.parameters) not in applied
+    ]
     if unmet or not output.all_columns:
         text = (
             f"The policy restricts {output.asset}, but aggregates cannot be partially withheld once they are"
-            f" computed: {format_reasons(answer.causes)}."
+            f" computed: {format_reasons(response.causes)}."
         )
-        raise StepRefused(text, answer.causes, answer)
+        raise StepRefused(text, response.causes, response)
 
 
 def create_salted_file(content: bytes) -> AggregatesFile:
@@ -62,20 +70,20 @@ def create_salted_file(content: bytes) -> AggregatesFile:
 
 
 def record_aggregates(
-    course: StepLifecycle, output: PermittedOutput, file: AggregatesFile, media_type: str
+    lifecycle: StepLifecycle, output: PermittedOutput, file: AggregatesFile, media_type: str
 ) -> tuple[str, AggregatesFile]:
     """Have the node record figures, without their size, rows or duration.
 
     Returns the id of the version, and its file as it may be stored: sealed, if policy seals it.
     """
-    begun, digest, seal = course.get_started_output(output), file.digest.hex(), b""
-    for heading, key in begun.sealed.items():
+    started_output, digest, seal = lifecycle.get_started_output(output), file.digest.hex(), b""
+    for heading, key in started_output.sealing_keys.items():
         sealed = io.BytesIO()
         create_sealing_writer(file.content, digest, heading, key, file.salt)(sealed)
         file, seal = AggregatesFile(sealed.getvalue()), heading.seal
-    measured = MeasuredVersion(
+    measurement = MeasuredVersion(
         digest, PADDED_SIZE, media_type, 0, tuple(output.columns), seal=seal, salted=True
     )
-    return course.client.record_materialization(
-        begun.build_materialization_request(measured, 0)
+    return lifecycle.client.record_materialization(
+        started_output.build_materialization_request(measurement, 0)
     ).actuation, file

@@ -19,7 +19,7 @@ from comity.steps.pooling.response_history import ResponseHistory
 from comity.steps.pooling.site_table import SiteTable
 from comity.steps.pooling.span_cache import LedgerContext, SpanBuilder
 
-_ACCEPTED: Final = 2**62
+_ACCEPTED_PRECEDENCE: Final = 2**62
 """The precedence of sums that this answer has already accepted."""
 
 
@@ -29,8 +29,8 @@ class RelatedSumsChecker:
     def __init__(
         self, table: SiteTable, memory: ResponseHistory, context: LedgerContext, *, let_go: bool
     ) -> None:
-        self._table, self._memory, self._context = table, memory, context
-        self._history = (
+        self._table, self._response_history, self._context = table, memory, context
+        self._released_layers = (
             [] if let_go else [old for old in memory.list_layers(context.ledger) if old.has_sum.any()]
         )
         self._accepted: dict[str, list[AggregateLayer]] = {}
@@ -38,7 +38,7 @@ class RelatedSumsChecker:
     def list_released(self, *names: str) -> list[AggregateLayer]:
         """Return the layers of earlier answers that have sums of these measures, in order of release."""
         kind = AggregateKind(self._table.list_sum_families(names), "values")
-        return list(filter(kind.includes, self._history))
+        return list(filter(kind.includes, self._released_layers))
 
     def accept_safe_sums(self, name: str, layers: Sequence[AggregateLayer]) -> list[Array]:
         """Return, for each layer of a measure's sums, which cells may be released."""
@@ -64,15 +64,15 @@ class RelatedSumsChecker:
         relations = table.relations.find_relations(name, available)
         if not relations:
             return
-        names, everything = sorted(collect_columns(relations)), [layer.exact for layer in layers]
-        yield self._test_jointly(names, layers, None) or everything
+        names, all_exact_cells = sorted(collect_columns(relations)), [layer.exact for layer in layers]
+        yield self._test_jointly(names, layers, None) or all_exact_cells
         for rows in _drop_duplicates([table.numbers[relation.exceptions] for relation in relations]):
-            yield self._test_jointly(names, layers, rows) or everything
+            yield self._test_jointly(names, layers, rows) or all_exact_cells
         for rows in _drop_duplicates(list(self._find_corrections(names))):
             # Sums that were tested together before a correction stay safe until a sum includes a corrected row.
             affected = [self._flag_groups_containing(layer, rows) for layer in layers]
             yield self._test_jointly(names, layers, rows) or (
-                affected if self.list_released(name) else everything
+                affected if self.list_released(name) else all_exact_cells
             )
 
     def _test_jointly(
@@ -93,8 +93,11 @@ class RelatedSumsChecker:
                 hashlib.sha256(rows).hexdigest(),
             )
         kind = AggregateKind((scope, *self._table.list_sum_families(names)), "rows")
-        spans = SpanBuilder(self._memory, context, kind, b"", is_fresh=not history, history=history)
-        precedence = [*(np.full(old.end, _ACCEPTED) for old in accepted), *(new.sizes for new in layers)]
+        spans = SpanBuilder(self._response_history, context, kind, b"", is_fresh=not history, history=history)
+        precedence = [
+            *(np.full(old.end, _ACCEPTED_PRECEDENCE) for old in accepted),
+            *(new.sizes for new in layers),
+        ]
         verdicts = spans.evaluate_layers(tried, precedence)
         if spans.update_span().has_failed or any(cells.any() for cells in verdicts[: len(accepted)]):
             return None
@@ -104,10 +107,10 @@ class RelatedSumsChecker:
         """Yield, for each earlier version of each measure, the row numbers whose value has changed since."""
         for name in names:
             for amounts in sorted({old.amounts for old in self.list_released(name) if old.amounts}):
-                then = np.frombuffer(self._context.read(amounts), "<u4")
-                now = np.frombuffer(self._table.measures[name].hashes, "<u4")
-                then, now = then[: len(now)], now[: len(then)]
-                yield np.flatnonzero((then != now) & (then > 0) & (now > 0))
+                old_hashes = np.frombuffer(self._context.read(amounts), "<u4")
+                new_hashes = np.frombuffer(self._table.measures[name].hashes, "<u4")
+                old_hashes, new_hashes = old_hashes[: len(new_hashes)], new_hashes[: len(old_hashes)]
+                yield np.flatnonzero((old_hashes != new_hashes) & (old_hashes > 0) & (new_hashes > 0))
 
     def _flag_groups_containing(self, layer: AggregateLayer, rows: Array) -> Array:
         labels = unpack_cell_labels(self._context.read(layer.planes), layer.end, len(self._context.owners))

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from comity.protocol.pooling.terms import LEAST_GROUP
+from comity.protocol.pooling.terms import GROUP_SIZE_MIN
 from comity.steps.pooling.layers import Array, np
 
 RESIDUAL_MAX: Final = 0.05
@@ -78,19 +78,19 @@ class RelationFinder:
             name: shuffled[column.is_filled[shuffled]][:SAMPLE_ROWS].copy()
             for name, column in columns.items()
         }
-        self._all = list(self._search_relations(list(columns)))
+        self._relations = list(self._search_relations(list(columns)))
         self._by_subset: dict[frozenset[str], list[LinearRelation]] = {}
 
     def find_related(self, name: str) -> frozenset[str]:
         """Return the columns related to a column, including itself, or an empty set if there are none."""
-        return collect_columns(select_connected(name, self._all))
+        return collect_columns(select_connected(name, self._relations))
 
     def find_relations(self, name: str, available: Iterable[str]) -> list[LinearRelation]:
         """Return the relations that connect a column to others, using only the available columns."""
         related = self.find_related(name)
         subset = related & {name, *available}
         if subset not in self._by_subset:
-            relations = [relation for relation in self._all if relation.columns <= subset]
+            relations = [relation for relation in self._relations if relation.columns <= subset]
             if subset != related:
                 # Two relations that share an unavailable column imply a third relation without it.
                 relations += self._search_relations([other for other in self._columns if other in subset])
@@ -98,20 +98,22 @@ class RelationFinder:
         return select_connected(name, self._by_subset[subset])
 
     def _search_relations(self, names: Sequence[str]) -> Iterator[LinearRelation]:
-        names = [name for name in names if len(self._samples[name]) >= LEAST_GROUP]
+        names = [name for name in names if len(self._samples[name]) >= GROUP_SIZE_MIN]
         for candidates in self._list_candidates(names) if names[1:] else ():
             rows = self._samples[candidates[0]]
             is_complete = all(self._columns[name].is_filled[rows].all() for name in candidates)
             # A total may treat its missing parts as zero.
             for missing in (np.nan,) if is_complete else (np.nan, 0.0):
                 sample, center, scale = _standardize(self._read_matrix(candidates, rows, missing))
-                fit = _Regression(sample)
-                if fit.fit():
-                    used = [0, *fit.predictors]
+                regression = _Regression(sample)
+                if regression.fit():
+                    used = [0, *regression.predictors]
                     columns = [candidates[index] for index in used]
                     values = (self._read_matrix(columns, slice(None), missing) - center[used]) / scale[used]
                     values[~self._columns[columns[0]].is_filled] = np.nan
-                    yield LinearRelation(frozenset(columns), np.flatnonzero(fit.flag_exceptions(values)))
+                    yield LinearRelation(
+                        frozenset(columns), np.flatnonzero(regression.flag_exceptions(values))
+                    )
 
     def _list_candidates(self, names: Sequence[str]) -> Iterator[list[str]]:
         """Yield each column followed by its candidate predictors: its neighbors, then the most correlated columns."""
@@ -159,7 +161,7 @@ class _Regression:
                 break
             # Trimming a mostly constant column would leave nothing to predict.
             remaining = self._values[is_typical, 0]
-            if np.count_nonzero(remaining != np.median(remaining)) < LEAST_GROUP:
+            if np.count_nonzero(remaining != np.median(remaining)) < GROUP_SIZE_MIN:
                 break
             self._filter_rows(is_typical)
         if self._estimate_variance(self.predictors) >= RESIDUAL_MAX**2 * self._values[:, 0].var():
@@ -191,21 +193,21 @@ class _Regression:
         deviates = errors > _EXCEPTION * self._estimate_variance(self.predictors) ** 0.5 * leverage
         largest_term = abs(self._solve_least_squares(self.predictors)[0][1:]).max(initial=1)
         is_slight = deviates & (errors <= _SLIGHT * largest_term)
-        is_rounded = is_slight.sum() > max(LEAST_GROUP, _ROUNDED_SHARE * np.isfinite(errors).sum())
+        is_rounded = is_slight.sum() > max(GROUP_SIZE_MIN, _ROUNDED_SHARE * np.isfinite(errors).sum())
         return deviates & ~is_slight if is_rounded else deviates
 
     def _add_predictor(self) -> bool:
         basis = np.linalg.qr(self._build_design_matrix(self.predictors))[0]
         residuals = self._values - basis @ (basis.T @ self._values)
         squares, rows = (residuals**2).sum(0), len(residuals)
-        is_open = squares > _PRECISION**2 * rows
-        is_usable = is_open & self._has_enough_rows(self._is_known.sum(0), len(self.predictors) + 1)
+        has_residual = squares > _PRECISION**2 * rows
+        is_usable = has_residual & self._has_enough_rows(self._is_known.sum(0), len(self.predictors) + 1)
         usable = np.flatnonzero(is_usable[1:]) + 1
-        if not (is_open[0] and len(usable)):
+        if not (has_residual[0] and len(usable)):
             return False
         gains = (residuals[:, 0] @ residuals)[usable] ** 2 / squares[usable]
-        freedom = rows - len(self.predictors) - 2
-        is_significant = gains.max() * freedom >= _F_TO_ENTER * (squares[0] - gains.max())
+        degrees_of_freedom = rows - len(self.predictors) - 2
+        is_significant = gains.max() * degrees_of_freedom >= _F_TO_ENTER * (squares[0] - gains.max())
         if len(self.predictors) >= _FORCED_STEPS and not is_significant:
             return False
         self.predictors.append(int(usable[gains.argmax()]))
@@ -213,7 +215,7 @@ class _Regression:
         return True
 
     def _has_enough_rows(self, rows: Array, predictors: int) -> Array:
-        return rows >= max(LEAST_GROUP, 2 * predictors + 1, _COVERAGE * len(self._sample))
+        return rows >= max(GROUP_SIZE_MIN, 2 * predictors + 1, _COVERAGE * len(self._sample))
 
     def _filter_rows(self, is_kept: Array) -> None:
         self._is_known, self._values = self._is_known[is_kept], self._values[is_kept]

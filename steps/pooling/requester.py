@@ -38,7 +38,7 @@ from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.exchange.sealing import parse_sealed_header
 from comity.protocol.pooling.aggregates import PADDED_SIZE, PooledQueryError, SiteResponse
 from comity.protocol.pooling.display_tables import format_data_cut_dates, iter_data_cut_notes
-from comity.protocol.pooling.files import POOLED_BYTES_KEPT, AggregatesFile, PooledProof
+from comity.protocol.pooling.files import POOLED_STORED_BYTES_MAX, AggregatesFile, PooledProof
 from comity.protocol.pooling.merging import pool_responses
 from comity.protocol.pooling.records import ORCHESTRATOR, POOLED_TYPE
 from comity.protocol.pooling.response_validation import decode_site_response, require_poolable_response
@@ -70,16 +70,16 @@ if TYPE_CHECKING:
     from comity.steps.python_api.assets import StoreOrPath
     from comity.steps.storage.store import Store
 
-WORK_S_MAX: Final = 3_600.0
+SITE_WORK_S_MAX: Final = 3_600.0
 """The longest wait for a site that says that it is working. The first question loads its table."""
-PAUSE_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 """Time between two requests to a site that waits or is offline."""
-DECISION_S: Final = 20.0
+DECISION_WAIT_S: Final = 20.0
 """The shortest wait for the decision on the step that pools."""
-RIVALS_MAX: Final = 8
+CONFLICT_RETRIES_MAX: Final = 8
 """Other programs that may pool the same question at the same time. Only one of them can record the next version."""
-_OF_RIVAL: Final = ("slot_taken", "permit_used", "permit_of_another_run")
-STATES: Final = {
+_CONFLICT_CAUSES: Final = ("slot_taken", "permit_used", "permit_of_another_run")
+SITE_STATE_MESSAGES: Final = {
     "answered": "has responded",
     "working": "is running the query",
     "waits": "is waiting",
@@ -125,7 +125,7 @@ class PoolResult:
     @property
     def cuts(self) -> dict[str, int]:
         """The time of the data cut of each site that has answered; 0 if it has made none."""
-        return {site: answer.cut for site, answer in self.sites.items() if answer.state == "answered"}
+        return {site: response.cut for site, response in self.sites.items() if response.state == "answered"}
 
     @property
     def cut_dates(self) -> dict[str, str | None]:
@@ -193,29 +193,29 @@ def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by p
         )
     table, client = resolve_result_asset(asset, store), create_node_client(node).with_coalition(coalition)
     sql, notes = build_query_sql(client, sql, describe, by, columns, sites)
-    request = PoolOptions(
+    options = PoolOptions(
         sql, sites, partial, by_site, purpose, credential, wait_max_s, proof is not None, table, notes=notes
     )
-    outcome = run_pooled_query(client, request, _log_site_state)
-    if proof is not None and outcome.proof is not None:
-        write_proof(outcome.proof, Path(proof))
-    return _to_dataframe_with_attrs(outcome)
+    pool_result = run_pooled_query(client, options, _log_site_state)
+    if proof is not None and pool_result.proof is not None:
+        write_proof(pool_result.proof, Path(proof))
+    return _to_dataframe_with_attrs(pool_result)
 
 
-def _to_dataframe_with_attrs(outcome: PoolResult) -> pd.DataFrame:
-    frame: pd.DataFrame = _to_dataframe(outcome.result.table)
+def _to_dataframe_with_attrs(pool_result: PoolResult) -> pd.DataFrame:
+    frame: pd.DataFrame = _to_dataframe(pool_result.result.table)
     frame.attrs.update(
-        question=outcome.question.question,
-        version=outcome.version,
-        sites=list(outcome.cuts),
-        cuts=outcome.cut_dates,
-        notes=list(outcome.result.notes),
+        question=pool_result.question.question,
+        version=pool_result.version,
+        sites=list(pool_result.cuts),
+        cuts=pool_result.cut_dates,
+        notes=list(pool_result.result.notes),
     )
     return frame
 
 
-def _log_site_state(site: str, answer: CollectResponse) -> None:
-    log.info("Comity: %s", format_site_state(site, answer))
+def _log_site_state(site: str, response: CollectResponse) -> None:
+    log.info("Comity: %s", format_site_state(site, response))
 
 
 def _to_dataframe(table: Any) -> Any:
@@ -244,8 +244,8 @@ def write_proof(proof: PooledProof, path: Path) -> None:
         raise ConfigError(f"Cannot write {path}: {exc.strerror}") from exc
 
 
-def format_site_state(site: str, answer: CollectResponse) -> str:
-    return ": ".join(filter(None, (f"{site} {STATES[answer.state]}", answer.reason)))
+def format_site_state(site: str, response: CollectResponse) -> str:
+    return ": ".join(filter(None, (f"{site} {SITE_STATE_MESSAGES[response.state]}", response.reason)))
 
 
 def build_query_sql(
@@ -269,8 +269,12 @@ def build_query_sql(
     offers = [offer for offer in table.offers if offer.site in (sites or [offer.site])]
     names, notes = list[str](), list[str]()
     for name in columns or [column.name for column in table.terms.columns]:
-        if lacking := [offer.site for offer in offers if name.casefold() in map(str.casefold, offer.lacks)]:
-            notes.append(f"Column {name} was omitted, because it is not offered by {', '.join(lacking)}.")
+        if sites_without_column := [
+            offer.site for offer in offers if name.casefold() in map(str.casefold, offer.lacks)
+        ]:
+            notes.append(
+                f"Column {name} was omitted, because it is not offered by {', '.join(sites_without_column)}."
+            )
         else:
             names.append(quote_identifier(name))
     if not names:
@@ -299,191 +303,218 @@ def compile_for_offered_table(client: NodeClient, sql: str) -> tuple[CompiledPoo
     return compiled, table
 
 
-def run_pooled_query(client: NodeClient, request: PoolOptions, on_answer: SiteStateCallback) -> PoolResult:
+def run_pooled_query(
+    client: NodeClient, options: PoolOptions, on_state_change: SiteStateCallback
+) -> PoolResult:
     """Ask, collect and pool. `on_answer` hears of each site when its state changes. Raises as `pool`."""
-    permit_requests.validate_wait_max(request.wait_max_s)
-    for _ in range(RIVALS_MAX):
+    permit_requests.validate_wait_max(options.wait_max_s)
+    for _ in range(CONFLICT_RETRIES_MAX):
         try:
-            return _run_pooled_query_once(client, request, on_answer)
+            return _run_pooled_query_once(client, options, on_state_change)
         except StepRefused as exc:
-            if set(exc.codes).isdisjoint(_OF_RIVAL):
+            if set(exc.codes).isdisjoint(_CONFLICT_CAUSES):
                 raise
-    return _run_pooled_query_once(client, request, on_answer)
+    return _run_pooled_query_once(client, options, on_state_change)
 
 
 def _run_pooled_query_once(
-    client: NodeClient, request: PoolOptions, on_answer: SiteStateCallback
+    client: NodeClient, options: PoolOptions, on_state_change: SiteStateCallback
 ) -> PoolResult:
     try:
-        if request.table is not None and not fetch_governed_assets(client).is_any_enforced(
-            [request.table[0].name]
+        if options.table is not None and not fetch_governed_assets(client).is_any_enforced(
+            [options.table[0].name]
         ):
             raise ConfigError(
-                f"No policy is enforced for {request.table[0].name}, so the sites would not be recorded as"
+                f"No policy is enforced for {options.table[0].name}, so the sites would not be recorded as"
                 " owners of downstream assets. Add it to [[assets]] in your policy, or take it out of audit"
                 " mode."
             )
-        compiled, table = compile_for_offered_table(client, request.sql)
-        if compiled.plan.describes and request.by_site:
+        compiled, table = compile_for_offered_table(client, options.sql)
+        if compiled.plan.describes and options.by_site:
             raise ConfigError(
                 "The query was not sent, because a Table 1 cannot be broken down by site. To describe a"
                 " single site, use --sites."
             )
-        sites = sorted(set(request.sites)) or [offer.site for offer in table.offers]
-        form = PooledQueryRequest(
-            table.terms.name, request.sql.strip(), sites, request.purpose, request.credential
+        sites = sorted(set(options.sites)) or [offer.site for offer in table.offers]
+        query_request = PooledQueryRequest(
+            table.terms.name, options.sql.strip(), sites, options.purpose, options.credential
         )
-        question = pool_client.submit_query(client.with_coalition(table.coalition), form)
+        query = pool_client.submit_query(client.with_coalition(table.coalition), query_request)
         with ThreadPoolExecutor(len(sites) + 1) as threads:
             # The packages are measured while the sites work.
             packages = threads.submit(get_process_distributions)
-            states = _await_sites(client, question, sites, request.wait_max_s, on_answer, threads)
-            answered = {site: answer for site, answer in states.items() if answer.state == "answered"}
-            if not (answered and request.partial):
-                _require_all_responses(question, states)
+            states = _await_sites(client, query, sites, options.wait_max_s, on_state_change, threads)
+            responded = {site: response for site, response in states.items() if response.state == "answered"}
+            if not (responded and options.partial):
+                _require_all_responses(query, states)
             packages.result()
-            course = _begin_step(RetryingClient(client, 0.0), request, compiled, question, answered)
-            forms = (CollectRequest(question.question, site, course.answer.intent) for site in answered)
+            lifecycle = _begin_step(RetryingClient(client, 0.0), options, compiled, query, responded)
+            collect_requests = (
+                CollectRequest(query.question, site, lifecycle.response.intent) for site in responded
+            )
             fetched = dict(
                 zip(
-                    answered, threads.map(pool_client.fetch_site_response, repeat(client), forms), strict=True
+                    responded,
+                    threads.map(pool_client.fetch_site_response, repeat(client), collect_requests),
+                    strict=True,
                 )
             )
-        _require_all_responses(question, fetched)
-        files = {site: _verify_and_unseal_response(course, answer) for site, answer in fetched.items()}
-        outcome = _pool_and_record(course, request, compiled, question, states | fetched, files)
+        _require_all_responses(query, fetched)
+        files = {site: _verify_and_unseal_response(lifecycle, response) for site, response in fetched.items()}
+        pool_result = _pool_and_record(lifecycle, options, compiled, query, states | fetched, files)
     except NodeError as exc:
         raise translate_node_error(StepRefused, "The pooled query failed", exc) from exc
     basis = f"The result is based on data from {', '.join(files)}."
-    if unasked := ", ".join(member for member in table.partners if member not in sites):
-        basis += f" It does not include data from {unasked}."
-    notes = (basis, *iter_data_cut_notes(outcome.cuts), *request.notes, *outcome.result.notes)
-    return replace(outcome, result=replace(outcome.result, notes=notes))
+    if omitted_members := ", ".join(member for member in table.partners if member not in sites):
+        basis += f" It does not include data from {omitted_members}."
+    notes = (basis, *iter_data_cut_notes(pool_result.cuts), *options.notes, *pool_result.result.notes)
+    return replace(pool_result, result=replace(pool_result.result, notes=notes))
 
 
 def _await_sites(
     client: NodeClient,
-    question: PooledQueryEntry,
+    query: PooledQueryEntry,
     sites: Sequence[str],
     wait_max_s: float,
-    on_answer: SiteStateCallback,
+    on_state_change: SiteStateCallback,
     threads: ThreadPoolExecutor,
 ) -> dict[str, CollectResponse]:
-    began, states = time.monotonic(), dict[str, CollectResponse]()
+    start_time, states = time.monotonic(), dict[str, CollectResponse]()
 
     def poll_site(site: str) -> None:
-        answer = pool_client.fetch_site_response(client, CollectRequest(question.question, site))
-        if answer != states.get(site):
-            on_answer(site, answer)
-        states[site] = answer
+        response = pool_client.fetch_site_response(client, CollectRequest(query.question, site))
+        if response != states.get(site):
+            on_state_change(site, response)
+        states[site] = response
 
-    patience = {"working": WORK_S_MAX, "waits": wait_max_s, "offline": wait_max_s}
+    timeouts_by_state = {"working": SITE_WORK_S_MAX, "waits": wait_max_s, "offline": wait_max_s}
     pending = sites
     while pending:
-        round_ends = time.monotonic() + PAUSE_S
+        round_ends = time.monotonic() + POLL_INTERVAL_S
         list(threads.map(poll_site, pending))
-        pending = [site for site in sites if time.monotonic() < began + patience.get(states[site].state, 0.0)]
+        pending = [
+            site
+            for site in sites
+            if time.monotonic() < start_time + timeouts_by_state.get(states[site].state, 0.0)
+        ]
         time.sleep(max(0.0, round_ends - time.monotonic()) if pending else 0.0)
     return dict(sorted(states.items()))
 
 
-def _require_all_responses(question: PooledQueryEntry, states: Mapping[str, CollectResponse]) -> None:
+def _require_all_responses(query: PooledQueryEntry, states: Mapping[str, CollectResponse]) -> None:
     causes = [
         CodedReason(
-            "answer_missing", {"member": site, "state": answer.state}, message=format_site_state(site, answer)
+            "answer_missing",
+            {"member": site, "state": response.state},
+            message=format_site_state(site, response),
         )
-        for site, answer in states.items()
-        if answer.state != "answered"
+        for site, response in states.items()
+        if response.state != "answered"
     ]
     if causes:
-        text = f"Query {question.question[:16]} has no result: {permit_requests.format_reasons(causes)}."
-        raise StepDeferred(text, causes, details={site: answer.state for site, answer in states.items()})
+        text = f"Query {query.question[:16]} has no result: {permit_requests.format_reasons(causes)}."
+        raise StepDeferred(text, causes, details={site: response.state for site, response in states.items()})
 
 
 def _begin_step(
     client: RetryingClient,
-    request: PoolOptions,
+    options: PoolOptions,
     compiled: CompiledPooledQuery,
-    question: PooledQueryEntry,
-    answered: Mapping[str, CollectResponse],
+    query: PooledQueryEntry,
+    responded: Mapping[str, CollectResponse],
 ) -> StepLifecycle:
     """Have the step decided that reads the answers, and begin it."""
-    outputs = [recording.build_aggregates_output_spec(question.pooled_asset, POOLED_TYPE, compiled.plan, {})]
-    if request.table is not None:
+    outputs = [recording.build_aggregates_output_spec(query.pooled_asset, POOLED_TYPE, compiled.plan, {})]
+    if options.table is not None:
         empty = SiteResponse(
             compiled.plan, compiled.terms.least_group, (), parts=((),) * len(compiled.plan.parts)
         )
-        blank = build_result_table(compiled, dict.fromkeys(answered, empty), by_site=request.by_site)
-        names, used = blank.table.column_names, compiled.plan.columns
+        empty_result = build_result_table(compiled, dict.fromkeys(responded, empty), by_site=options.by_site)
+        names, used = empty_result.table.column_names, compiled.plan.columns
         # A column under another name may be computed from any column of the question.
-        own = () if compiled.plan.describes else used
-        notes = [ColumnAnnotationSpec(name, sources=list(used)) for name in names if used and name not in own]
-        slot, store = request.table
-        outputs.append(OutputSpec(slot.name, "", names, reversible=store.versions > 0, column_notes=notes))
-    form = StepRequest(
+        unrenamed_columns = () if compiled.plan.describes else used
+        notes = [
+            ColumnAnnotationSpec(name, sources=list(used))
+            for name in names
+            if used and name not in unrenamed_columns
+        ]
+        asset_partition, store = options.table
+        outputs.append(
+            OutputSpec(asset_partition.name, "", names, reversible=store.versions > 0, column_notes=notes)
+        )
+    step_request = StepRequest(
         orchestrator=ORCHESTRATOR,
-        run=request.run or str(uuid.uuid4()),
+        run=options.run or str(uuid.uuid4()),
         step="pool",
-        job=question.table,
-        code=question.question,
+        job=query.table,
+        code=query.question,
         outputs=outputs,
-        inputs=[InputSpec(answer.asset) for answer in answered.values()],
-        purpose=question.purpose,
-        credential=question.credential,
+        inputs=[InputSpec(response.asset) for response in responded.values()],
+        purpose=query.purpose,
+        credential=query.credential,
         context=measure_context(measure_code(Path(__file__).parent)),
         wait_s=permit_requests.FIRST_WAIT_S,
         together=True,
     )
-    wait_s = max(request.wait_max_s, DECISION_S)
-    answer = permit_requests.request_decision(
-        client, form, wait_s, lambda _, needs, __: client.warn(f"The pooled query is waiting for {needs}.")
+    wait_s = max(options.wait_max_s, DECISION_WAIT_S)
+    response = permit_requests.request_decision(
+        client,
+        step_request,
+        wait_s,
+        lambda _, needs, __: client.warn(f"The pooled query is waiting for {needs}."),
     )
-    if answer.outcome not in permit_requests.PERMITTED:
+    if response.outcome not in permit_requests.PERMITTED_OUTCOMES:
         raise permit_requests.build_not_permitted_error(
-            form.step, answer, wait_s, "Run the query again once that requirement is met."
+            step_request.step, response, wait_s, "Run the query again once that requirement is met."
         )
-    course = StepLifecycle(
-        client, form, answer, copied_from={question.pooled_asset}, sealable={question.pooled_asset}
+    lifecycle = StepLifecycle(
+        client,
+        step_request,
+        response,
+        exchange_copy_assets={query.pooled_asset},
+        sealable_assets={query.pooled_asset},
     )
-    recording.require_unrestricted_output(course, course.require_permitted_output(question.pooled_asset, ""))
-    if request.table is not None:
-        with translate_store_errors(WriteRefused, f"{request.table[0].name} was not written", answer):
-            course.require_writable_store(request.table[1], [request.table[0]])
-    course.start(course.require_all_outputs_permitted(), has_read=True)
-    return course
+    recording.require_unrestricted_output(
+        lifecycle, lifecycle.require_permitted_output(query.pooled_asset, "")
+    )
+    if options.table is not None:
+        with translate_store_errors(WriteRefused, f"{options.table[0].name} was not written", response):
+            lifecycle.require_writable_store(options.table[1], [options.table[0]])
+    lifecycle.start(lifecycle.require_all_outputs_permitted(), has_read=True)
+    return lifecycle
 
 
-def _verify_and_unseal_response(course: StepLifecycle, answer: CollectResponse) -> AggregatesFile:
+def _verify_and_unseal_response(lifecycle: StepLifecycle, response: CollectResponse) -> AggregatesFile:
     """The file of an answer in clear, if it is the version that the permit names."""
-    file = answer.file or AggregatesFile(b"")
-    read = course.client.verify_input(
-        ReadRequest(course.answer.intent, answer.asset, file.digest.hex(), PADDED_SIZE)
+    file = response.file or AggregatesFile(b"")
+    read = lifecycle.client.verify_input(
+        ReadRequest(lifecycle.response.intent, response.asset, file.digest.hex(), PADDED_SIZE)
     )
     if not read.admitted:
         raise ReadRefused(
-            f"Cannot read {answer.asset}: {permit_requests.format_reasons(read.causes)}.",
+            f"Cannot read {response.asset}: {permit_requests.format_reasons(read.causes)}.",
             read.causes,
-            course.answer,
+            lifecycle.response,
         )
     try:
         return (
             pool_client.decrypt_aggregates_file(
-                file, course.get_decryption_key(parse_sealed_header(file.content))
+                file, lifecycle.get_decryption_key(parse_sealed_header(file.content))
             )
             if file.is_sealed
             else file
         )
     except DecodeError as exc:
-        raise _build_unreadable_error(answer.asset, str(exc)) from exc
+        raise _build_unreadable_error(response.asset, str(exc)) from exc
 
 
 def _decode_site_response(site: str, file: AggregatesFile, compiled: CompiledPooledQuery) -> SiteResponse:
     try:
-        answer = decode_site_response(file.content)
-        require_poolable_response(compiled.terms, compiled.plan, answer)
+        response = decode_site_response(file.content)
+        require_poolable_response(compiled.terms, compiled.plan, response)
     except DecodeError as exc:
         raise _build_unreadable_error(f"the response from {site}", str(exc)) from exc
-    return answer
+    return response
 
 
 def _build_unreadable_error(what: str, reason: str) -> ReadRefused:
@@ -492,42 +523,45 @@ def _build_unreadable_error(what: str, reason: str) -> ReadRefused:
 
 
 def _pool_and_record(
-    course: StepLifecycle,
-    request: PoolOptions,
+    lifecycle: StepLifecycle,
+    options: PoolOptions,
     compiled: CompiledPooledQuery,
-    question: PooledQueryEntry,
+    query: PooledQueryEntry,
     states: Mapping[str, CollectResponse],
     files: dict[str, AggregatesFile],
 ) -> PoolResult:
-    answers = {site: _decode_site_response(site, file, compiled) for site, file in files.items()}
+    responses = {site: _decode_site_response(site, file, compiled) for site, file in files.items()}
     missing = tuple(site for site in states if site not in files)
     try:
-        figures = recording.create_salted_file(
-            msgspec.json.encode(pool_responses(compiled.terms, answers, missing))
+        aggregates = recording.create_salted_file(
+            msgspec.json.encode(pool_responses(compiled.terms, responses, missing))
         )
-        result = build_result_table(compiled, answers, missing, by_site=request.by_site)
+        result = build_result_table(compiled, responses, missing, by_site=options.by_site)
     except PooledQueryError as exc:
         raise ConfigError(str(exc)) from None
     except DecodeError as exc:
         raise _build_unreadable_error("one of the responses", str(exc)) from exc
     version, stored = recording.record_aggregates(
-        course, course.require_permitted_output(question.pooled_asset, ""), figures, POOLED_TYPE
+        lifecycle, lifecycle.require_permitted_output(query.pooled_asset, ""), aggregates, POOLED_TYPE
     )
-    form = PooledResultRequest(
-        version, stored if len(stored.content) <= POOLED_BYTES_KEPT else None, request.with_proof
+    save_request = PooledResultRequest(
+        version, stored if len(stored.content) <= POOLED_STORED_BYTES_MAX else None, options.with_proof
     )
-    bundle = pool_client.save_pooled_result(course.client, form).bundle
-    proof = PooledProof(bundle, figures.salt, files, missing) if bundle else None
-    outcome = PoolResult(question, states, result, version, "", proof)
-    if request.table is None:
-        return outcome
+    bundle = pool_client.save_pooled_result(lifecycle.client, save_request).bundle
+    proof = PooledProof(bundle, aggregates.salt, files, missing) if bundle else None
+    pool_result = PoolResult(query, states, result, version, "", proof)
+    if options.table is None:
+        return pool_result
     from comity.steps.lifecycle.staged_output import StagedOutput
     from comity.steps.lifecycle.withheld_messages import iter_withheld_log_messages
 
-    slot, store = request.table
-    output = StagedOutput(course, store, {slot: _to_dataframe(result.table)})
-    with closing(output), translate_store_errors(WriteRefused, f"{slot.name} was not written", course.answer):
+    asset_partition, store = options.table
+    output = StagedOutput(lifecycle, store, {asset_partition: _to_dataframe(result.table)})
+    with (
+        closing(output),
+        translate_store_errors(WriteRefused, f"{asset_partition.name} was not written", lifecycle.response),
+    ):
         versions = output.write()
-    for _, sentence in iter_withheld_log_messages(slot.name, versions):
-        course.client.warn(sentence)
-    return replace(outcome, table_version=versions[0].actuation)
+    for _, message in iter_withheld_log_messages(asset_partition.name, versions):
+        lifecycle.client.warn(message)
+    return replace(pool_result, table_version=versions[0].actuation)

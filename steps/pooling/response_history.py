@@ -27,17 +27,17 @@ from comity.steps.pooling.row_numbers import RowLedger
 from comity.steps.pooling.span_cache import DraftedSpan, LedgerContext, SpanBuilder, compute_span_key
 from comity.steps.tables.pandas_types import pd
 
-MEMORY_BYTES_MAX: Final = 16 * 1024**3
+HISTORY_BYTES_MAX: Final = 16 * 1024**3
 """About 20,000 different questions about a million rows."""
 LAYERS_MAX: Final = 100_000
 """Different figures that have left. Each answer reads their sizes."""
-HOLD_S: Final = 15 * 86_400
+DRAFT_RETENTION_S: Final = 15 * 86_400
 """A draft is held a day longer than its question can stay open."""
 _CACHED_BYTES: Final = 128 * 1_048_576
 """Stored arrays that stay in RAM. They are read in turn, so the first ones stay."""
 _FORMAT: Final = 2
 """Format 1 has the same tables. Its program, Comity 0.4, cannot compare the layers of this one."""
-_DURABLE: Final = "PRAGMA synchronous = EXTRA; PRAGMA fullfsync = ON"
+_DURABILITY_PRAGMAS: Final = "PRAGMA synchronous = EXTRA; PRAGMA fullfsync = ON"
 """On macOS, only `fullfsync` flushes the drive's cache. An entry lost in a power cut would allow a subtraction."""
 _LAST_VERSION: Final = b"last version"
 _ArrayLayouts: TypeAlias = dict[str, tuple[str, tuple[int, ...]]]
@@ -99,9 +99,9 @@ class ResponseHistory:
     def __init__(self, database: sqlite3.Connection, key: bytes, clock: Callable[[], float]) -> None:
         self._database, self.key, self._clock = database, key, clock
         self._layers: dict[bytes, AggregateLayer] = {}
-        self._owners: dict[tuple[int, int | None], Array] = {}
+        self._row_persons: dict[tuple[int, int | None], Array] = {}
         self._cached: dict[bytes, bytes] = {}
-        self._cache_room = _CACHED_BYTES
+        self._cache_bytes_free = _CACHED_BYTES
         self.drafted_spans: dict[bytes, DraftedSpan] = {}
         self.name = b""
 
@@ -112,7 +112,7 @@ class ResponseHistory:
             stale.unlink(missing_ok=True)
         path.touch(0o600, exist_ok=False)
         with contextlib.closing(sqlite3.connect(path)) as database:
-            database.executescript(f"{_DURABLE}; {_SCHEMA}")
+            database.executescript(f"{_DURABILITY_PRAGMAS}; {_SCHEMA}")
 
     @classmethod
     def open(cls, path: Path, key: bytes, clock: Callable[[], float] = time.time) -> ResponseHistory | None:
@@ -122,12 +122,14 @@ class ResponseHistory:
                 f"{path.absolute().as_uri()}?mode=rw", uri=True, check_same_thread=False
             )
             cleanup.callback(database.close)
-            database.executescript(f"{_DURABLE}; PRAGMA temp_store = MEMORY; PRAGMA secure_delete = ON")
-            memory = cls(database, key, clock)
-            if memory._is_database_intact() and memory._accepts_key():
+            database.executescript(
+                f"{_DURABILITY_PRAGMAS}; PRAGMA temp_store = MEMORY; PRAGMA secure_delete = ON"
+            )
+            history = cls(database, key, clock)
+            if history._is_database_intact() and history._accepts_key():
                 database.execute(f"PRAGMA user_version = {_FORMAT}")
                 cleanup.pop_all()
-                return memory
+                return history
         return None
 
     def close(self) -> None:
@@ -138,7 +140,7 @@ class ResponseHistory:
         """Whether the memory has reached a bound. It then answers like a lost memory, and forgets nothing."""
         pages = self._fetch_scalar("PRAGMA page_count") - self._fetch_scalar("PRAGMA freelist_count")
         return bool(
-            pages * self._fetch_scalar("PRAGMA page_size") >= MEMORY_BYTES_MAX
+            pages * self._fetch_scalar("PRAGMA page_size") >= HISTORY_BYTES_MAX
             or self.latest_layer_id >= LAYERS_MAX
         )
 
@@ -165,11 +167,11 @@ class ResponseHistory:
         if body is None:
             return self._fetch_scalar("SELECT 1 FROM committed WHERE name = ?", name) is not None
         entry = msgpack.decode(body, type=HistoryEntry) if body else None
-        is_admitted = entry is None or self._can_commit(entry)
+        can_commit = entry is None or self._can_commit(entry)
         with self._database:
             self._database.execute("DELETE FROM holds WHERE name = ?", (name,))
             self._database.execute("DELETE FROM committed WHERE name = ?", (name,))
-            if not is_admitted:
+            if not can_commit:
                 return False
             if entry is not None:
                 self._write_entry(entry)
@@ -183,11 +185,11 @@ class ResponseHistory:
     def encode_entry(self, entry: HistoryEntry) -> bytes:
         """An entry with only those arrays that its layers name and that the memory lacks."""
         names = sorted({name for layer in entry.layers for name in (layer.planes, layer.amounts) if name})
-        lacking = (
+        missing_names = (
             name for name in names if not self._fetch_scalar("SELECT 1 FROM parts WHERE name = ?", name)
         )
         return msgpack.encode(
-            msgspec.structs.replace(entry, arrays={name: entry.arrays[name] for name in lacking})
+            msgspec.structs.replace(entry, arrays={name: entry.arrays[name] for name in missing_names})
         )
 
     def list_layers(self, ledger: int, after: int = 0) -> list[AggregateLayer]:
@@ -200,18 +202,18 @@ class ResponseHistory:
 
     def build_ledger_context(self, entry: HistoryEntry) -> LedgerContext:
         """The context in which the layers of an entry are tested."""
-        if (entry.ledger, entry.person) not in self._owners:
+        if (entry.ledger, entry.person) not in self._row_persons:
             if entry.person is None:
-                owners = np.arange(1, len(self._read_blob(b"present %d" % entry.ledger)) + 1)
+                row_persons = np.arange(1, len(self._read_blob(b"present %d" % entry.ledger)) + 1)
             else:
                 hashes = self._read_column_hashes(entry.ledger, entry.person)
                 persons = pd.factorize(hashes)[0]
                 # Persons are numbered in the order of their first rows.
-                owners = (find_run_starts(np.maximum.accumulate(persons))[persons] + 1) * (hashes > 0)
-            self._owners[entry.ledger, entry.person] = owners.astype(np.int32)
-        owners = self._owners[entry.ledger, entry.person]
+                row_persons = (find_run_starts(np.maximum.accumulate(persons))[persons] + 1) * (hashes > 0)
+            self._row_persons[entry.ledger, entry.person] = row_persons.astype(np.int32)
+        row_persons = self._row_persons[entry.ledger, entry.person]
         return LedgerContext(
-            entry.ledger, entry.person, entry.least, owners, partial(self._load_array, entry)
+            entry.ledger, entry.person, entry.least, row_persons, partial(self._load_array, entry)
         )
 
     def assign_row_numbers(
@@ -220,7 +222,7 @@ class ResponseHistory:
         columns: Mapping[str, Array],
         person: str,
         zone: str,
-        has_same_days: Callable[[str], bool],
+        has_same_dates: Callable[[str], bool],
     ) -> tuple[RowNumbering, Array] | None:
         """Number the rows of a version, from the hashes of its columns.
 
@@ -233,36 +235,36 @@ class ResponseHistory:
         ids: list[int] = [
             number for (number,) in self._database.execute("SELECT id FROM ledgers ORDER BY id")
         ]
-        named = [number for number in ids if table in self._read_ledger_names(number)[0]]
-        answered = [
+        ledgers_with_name = [number for number in ids if table in self._read_ledger_names(number)[0]]
+        ledgers_with_responses = [
             number for number in ids if self._fetch_scalar("SELECT 1 FROM layers WHERE ledger = ?", number)
         ]
-        replaced = list(named)
-        for number in named or ids:
+        replaced = list(ledgers_with_name)
+        for number in ledgers_with_name or ids:
             tables, names = self._read_ledger_names(number)
-            hashes = [self._read_column_hashes(number, place) for place in range(len(names))]
+            hashes = [self._read_column_hashes(number, column_index) for column_index in range(len(names))]
             ledger = RowLedger(
                 tables, names, hashes, np.frombuffer(self._read_blob(b"present %d" % number), bool)
             )
-            places = ledger.match_columns(columns)
-            if not named and 2 * len(places) <= min(len(columns), len(names)):
+            column_indexes = ledger.match_columns(columns)
+            if not ledgers_with_name and 2 * len(column_indexes) <= min(len(columns), len(names)):
                 continue
-            numbers = ledger.match_rows(columns, places, person)
+            numbers = ledger.match_rows(columns, column_indexes, person)
             if numbers is None:
                 continue
-            if has_same_days(self._read_time_zone(number)):
-                ledger.add_version(columns, places, numbers)
+            if has_same_dates(self._read_time_zone(number)):
+                ledger.add_version(columns, column_indexes, numbers)
                 self._save_ledger(number, ledger, table, zone)
-                return RowNumbering(self.name, number, places, places.get(person)), numbers
+                return RowNumbering(self.name, number, column_indexes, column_indexes.get(person)), numbers
             replaced.append(number)
-        if set(replaced) & set(answered):
+        if set(replaced) & set(ledgers_with_responses):
             return None
         number = max(ids, default=0) + 1
-        ledger, places = RowLedger([], [], [], np.zeros(0, bool)), dict[str, int]()
+        ledger, column_indexes = RowLedger([], [], [], np.zeros(0, bool)), dict[str, int]()
         numbers = np.full(len(next(iter(columns.values()))), -1)
-        ledger.add_version(columns, places, numbers)
+        ledger.add_version(columns, column_indexes, numbers)
         self._save_ledger(number, ledger, table, zone, replaced)
-        return RowNumbering(self.name, number, places, places.get(person)), numbers
+        return RowNumbering(self.name, number, column_indexes, column_indexes.get(person)), numbers
 
     def _save_ledger(
         self, number: int, ledger: RowLedger, table: str, zone: str, replaced: Sequence[int] = ()
@@ -276,10 +278,10 @@ class ResponseHistory:
             )
             self._write_blob(b"zone %d" % number, zone.encode())
             self._write_blob(b"present %d" % number, ledger.present.tobytes())
-            for place, column in enumerate(ledger.hashes):
-                self._write_blob(b"column %d %d" % (number, place), column.tobytes())
+            for column_index, column in enumerate(ledger.hashes):
+                self._write_blob(b"column %d %d" % (number, column_index), column.tobytes())
             self._database.execute("DELETE FROM parts WHERE name = ?", (_LAST_VERSION,))
-        self._owners.clear()
+        self._row_persons.clear()
         self.drafted_spans.clear()
 
     def find_last_version(self, digest: bytes) -> NumberedVersion | None:
@@ -292,8 +294,10 @@ class ResponseHistory:
         with self._database:
             self._write_blob(_LAST_VERSION, msgpack.encode(version))
 
-    def has_ledger(self, memory: bytes, ledger: int) -> bool:
-        return memory == self.name and bool(self._fetch_scalar("SELECT 1 FROM ledgers WHERE id = ?", ledger))
+    def has_ledger(self, history_id: bytes, ledger: int) -> bool:
+        return history_id == self.name and bool(
+            self._fetch_scalar("SELECT 1 FROM ledgers WHERE id = ?", ledger)
+        )
 
     def _can_commit(self, entry: HistoryEntry) -> bool:
         """Whether the entry's ledger still exists, the memory has room, and the entry passes beside newer layers."""
@@ -313,7 +317,8 @@ class ResponseHistory:
         ranges = {old.fingerprints[cell]: bounds[:2] for old in newer for cell, bounds in old.ranges.items()}
         for layer in entry.layers:
             if any(
-                ranges.get(layer.fingerprints[cell], own[:2]) != own[:2] for cell, own in layer.ranges.items()
+                ranges.get(layer.fingerprints[cell], entry_range[:2]) != entry_range[:2]
+                for cell, entry_range in layer.ranges.items()
             ):
                 return False
         for kind, spans in self._create_span_builders(entry).items():
@@ -335,22 +340,24 @@ class ResponseHistory:
     def load_cached_span(self, name: bytes) -> dict[str, Array]:
         """The arrays of a span; none if it was never built."""
         stored = self._fetch_scalar("SELECT body FROM parts WHERE name = ?", b"span " + name)
-        forms = msgpack.decode(stored, type=_ArrayLayouts) if stored else {}
+        layouts = msgpack.decode(stored, type=_ArrayLayouts) if stored else {}
         return {
             field: np.frombuffer(self._read_blob(field.encode() + name), dtype).reshape(shape)
-            for field, (dtype, shape) in forms.items()
+            for field, (dtype, shape) in layouts.items()
         }
 
     def cache_span(self, name: bytes, arrays: dict[str, Array]) -> None:
         with self._database:
-            forms = {field: (array.dtype.str, array.shape) for field, array in arrays.items()}
-            self._write_blob(b"span " + name, msgpack.encode(forms))
+            layouts = {field: (array.dtype.str, array.shape) for field, array in arrays.items()}
+            self._write_blob(b"span " + name, msgpack.encode(layouts))
             for field, array in arrays.items():
                 self._write_blob(field.encode() + name, array.tobytes())
 
-    def count_independent_aggregates(self, numbering: RowNumbering, least: int, kind: AggregateKind) -> int:
+    def count_independent_aggregates(
+        self, numbering: RowNumbering, min_group_size: int, kind: AggregateKind
+    ) -> int:
         """The independent figures in a span, when it was last used."""
-        name = b"span " + compute_span_key(numbering.ledger, numbering.person, least, kind)
+        name = b"span " + compute_span_key(numbering.ledger, numbering.person, min_group_size, kind)
         stored = self._fetch_scalar("SELECT body FROM parts WHERE name = ?", name)
         return msgpack.decode(stored, type=_ArrayLayouts)["prints"][1][0] if stored else 0
 
@@ -391,7 +398,7 @@ class ResponseHistory:
         return self._read_blob(b"key") == hmac.digest(self.key, self.name, "sha256")
 
     def _delete_expired_drafts(self) -> None:
-        self._database.execute("DELETE FROM holds WHERE since < ?", (self._clock() - HOLD_S,))
+        self._database.execute("DELETE FROM holds WHERE since < ?", (self._clock() - DRAFT_RETENTION_S,))
 
     def _read_ledger_names(self, ledger: int) -> tuple[list[str], list[str]]:
         return msgpack.decode(self._read_blob(b"names %d" % ledger), type=tuple[list[str], list[str]])
@@ -402,8 +409,8 @@ class ResponseHistory:
             self._fetch_scalar("SELECT body FROM parts WHERE name = ?", b"zone %d" % ledger) or b""
         ).decode()
 
-    def _read_column_hashes(self, ledger: int, place: int) -> Array:
-        return np.frombuffer(self._read_blob(b"column %d %d" % (ledger, place)), "<u4")
+    def _read_column_hashes(self, ledger: int, column_index: int) -> Array:
+        return np.frombuffer(self._read_blob(b"column %d %d" % (ledger, column_index)), "<u4")
 
     def _fetch_scalar(self, query: str, *parameters: object) -> Any:
         row = self._database.execute(query, parameters).fetchone()
@@ -415,9 +422,9 @@ class ResponseHistory:
         if name in self._cached:
             return self._cached[name]
         array = self._read_blob(name)
-        if len(array) <= self._cache_room:
+        if len(array) <= self._cache_bytes_free:
             self._cached[name] = array
-            self._cache_room -= len(array)
+            self._cache_bytes_free -= len(array)
         return array
 
     def _read_blob(self, name: bytes) -> bytes:

@@ -49,9 +49,9 @@ def _render_expression(node: SqlNode, bound: str = "low") -> str:
 
 def build_is_known_sql(node: SqlNode) -> str:
     """Whether an expression has a value. One site's sum, divided by the count of three sites, has none."""
-    places = node.collect_texts("statistic")
-    tests = [f"known_{place}" for place in places]
-    tests += (f"basis_{place} = basis_{places[0]}" for place in places[1:])
+    indexes = node.collect_texts("statistic")
+    tests = [f"known_{index}" for index in indexes]
+    tests += (f"basis_{index} = basis_{indexes[0]}" for index in indexes[1:])
     return f"({' AND '.join(tests) or 'TRUE'})"
 
 
@@ -68,8 +68,8 @@ class RangeSqlBuilder:
     def has_bounds(self, node: SqlNode) -> bool:
         """Whether the node is a count, a share or a quantile, perhaps rounded, or scaled by a positive constant."""
         match node:
-            case SqlNode("statistic", _, place):
-                return self.compiled.statistics[int(place)].function in _WITH_BOUNDS
+            case SqlNode("statistic", _, index):
+                return self.compiled.statistics[int(index)].function in _WITH_BOUNDS
             case SqlNode("call", (operand,) | (operand, SqlNode("number")), "round" | "floor" | "ceil"):
                 return self.has_bounds(operand)
             case SqlNode("cast", (operand,), target) if target not in ("TEXT", "VARCHAR", "BOOLEAN", "DATE"):
@@ -89,27 +89,27 @@ class RangeSqlBuilder:
             else (build_value_sql(node), build_value_sql(node))
         )
 
-    def build_condition_sql(self, node: SqlNode, *, surely: bool, negated: bool = False) -> str:
+    def build_condition_sql(self, node: SqlNode, *, for_all_values: bool, negated: bool = False) -> str:
         """Whether a condition is true for all values in the ranges (`surely`), or may be true for some."""
         match node:
             case SqlNode("NOT", (operand,)):
-                return self.build_condition_sql(operand, surely=surely, negated=not negated)
+                return self.build_condition_sql(operand, for_all_values=for_all_values, negated=not negated)
             case SqlNode("AND" | "OR", parts):
-                joint = " AND " if (node.kind == "AND") != negated else " OR "
-                return f"({joint.join(self.build_condition_sql(part, surely=surely, negated=negated) for part in parts)})"
+                connective = " AND " if (node.kind == "AND") != negated else " OR "
+                return f"({connective.join(self.build_condition_sql(part, for_all_values=for_all_values, negated=negated) for part in parts)})"
             case SqlNode("BETWEEN", (subject, low, high)):
                 both = SqlNode("AND", (SqlNode(">=", (subject, low)), SqlNode("<=", (subject, high))))
-                return self.build_condition_sql(both, surely=surely, negated=negated)
+                return self.build_condition_sql(both, for_all_values=for_all_values, negated=negated)
             case SqlNode(kind, (left, right)) if kind in _OPPOSITE and any(map(self.has_bounds, node.parts)):
                 proof = self._build_certain_comparison_sql(
-                    kind if surely != negated else _OPPOSITE[kind], left, right
+                    kind if for_all_values != negated else _OPPOSITE[kind], left, right
                 )
             case _:
                 proof = "FALSE"
         exactly = f"({_render_expression(node)}) IS {'FALSE' if negated else 'TRUE'}"
         return (
             f"CASE WHEN {build_is_known_sql(node)} THEN {exactly} ELSE ({proof}) IS"
-            f" {'' if surely else 'NOT '}TRUE END"
+            f" {'' if for_all_values else 'NOT '}TRUE END"
         )
 
     def _build_certain_comparison_sql(self, operator: str, left: SqlNode, right: SqlNode) -> str:
@@ -136,8 +136,8 @@ class RangeSqlBuilder:
         limit = "" if compiled.limit is None else f"LIMIT {compiled.limit}"
         return (
             f"SELECT place, row_number() OVER (ORDER BY {', '.join([*keys, 'place'])}) AS rank,"
-            f" {self.build_condition_sql(compiled.having, surely=True)} AS is_sure"
+            f" {self.build_condition_sql(compiled.having, for_all_values=True)} AS is_sure"
             " FROM (SELECT * FROM figures WHERE source = 0) WHERE"
-            f" {self.build_condition_sql(compiled.having, surely=False)}"
+            f" {self.build_condition_sql(compiled.having, for_all_values=False)}"
             f" ORDER BY rank {limit} OFFSET {compiled.offset}"
         )

@@ -68,14 +68,14 @@ _SETTINGS: Final[dict[str, Any]] = {
     "autoload_known_extensions": False,
     "lock_configuration": True,
 }
-_FIGURE_TYPES: Final = {
+_TABLE_ONE_COLUMN_TYPES: Final = {
     **dict.fromkeys(("column", "level", "group", "statistic"), "VARCHAR"),
     **dict.fromkeys(("value", "low", "high"), "DOUBLE"),
     "sites": "VARCHAR",
     "exact": "BOOLEAN",
 }
 """The columns of a Table 1 for programs."""
-_FORMULA: Final = re.compile('((?:\\A|[;,\t\r\n])[\\s"]*+)([=+\\-@\uff1d\uff0b\uff0d\uff20])?')
+_FORMULA_START: Final = re.compile('((?:\\A|[;,\t\r\n])[\\s"]*+)([=+\\-@\uff1d\uff0b\uff0d\uff20])?')
 """A place at which some spreadsheet begins a cell, and the sign that would begin a formula there."""
 
 
@@ -83,7 +83,7 @@ _FORMULA: Final = re.compile('((?:\\A|[;,\t\r\n])[\\s"]*+)([=+\\-@\uff1d\uff0b\u
 class ResultTable:
     """A result as a table of Arrow, and as texts for people. The schema depends only on the question.
 
-    With `is_paper`, the texts are a Table 1, and a CSV file holds them, with the notes below.
+    With `is_table_one`, the texts are a Table 1, and a CSV file holds them, with the notes below.
     The table then has a row for each figure.
     """
 
@@ -91,7 +91,7 @@ class ResultTable:
     headings: tuple[str, ...]
     texts: tuple[tuple[str, ...], ...]
     notes: tuple[str, ...]
-    is_paper: bool = False
+    is_table_one: bool = False
 
 
 class _StatisticValue(NamedTuple):
@@ -102,7 +102,7 @@ class _StatisticValue(NamedTuple):
 
 def build_result_table(
     compiled: CompiledPooledQuery,
-    answers: Mapping[str, SiteResponse],
+    responses: Mapping[str, SiteResponse],
     missing: Sequence[str] = (),
     *,
     by_site: bool = False,
@@ -110,27 +110,29 @@ def build_result_table(
     """The result of a question. With `by_site`, a row for each site follows each pooled row.
 
     Raises:
-        DecodeError: as `pool_answers`, or counts exceed their total.
+        DecodeError: as `pool_responses`, or counts exceed their total.
         QuestionError: the answers have another plan, or an expression fails.
     """
-    pooled = pool_responses(compiled.terms, answers, missing)
+    pooled = pool_responses(compiled.terms, responses, missing)
     if pooled.plan != compiled.plan:
         raise PooledQueryError("The sites responded to a different query. Run the query again.")
     if compiled.plan.describes:
         return _build_table_one(compiled, pooled)
     groups = [row.group for row in pooled.rows]
-    of_sites = (pool_responses(compiled.terms, {site: answers[site]}, groups=groups) for site in pooled.sites)
+    site_results = (
+        pool_responses(compiled.terms, {site: responses[site]}, groups=groups) for site in pooled.sites
+    )
     sources = [
         compute_statistic_rows(compiled, source, pooled)
-        for source in (pooled, *(of_sites if by_site else ()))
+        for source in (pooled, *(site_results if by_site else ()))
     ]
     computed = _run_query(compiled, list(_iter_input_rows(compiled, sources)))
-    rows, ranges = computed.to_pylist(), RangeSqlBuilder(compiled)
+    rows, sql_builder = computed.to_pylist(), RangeSqlBuilder(compiled)
     names, headings = _assign_column_names(compiled, by_site=by_site)
     texts: list[tuple[str, ...]] = []
     for row in rows:
         source = sources[int(row["source"])]
-        cells = [_format_cell(ranges, place, row, source) for place in range(len(compiled.outputs))]
+        cells = [_format_cell(sql_builder, index, row, source) for index in range(len(compiled.outputs))]
         sites = f"{row['sites']} of {len(source.sites) + len(source.missing)}"
         texts.append((*([row["site"]] if by_site else []), *cells, sites, "yes" if row["exact"] else "no"))
     notes = (*iter_result_notes(pooled), *_iter_result_notes(compiled, sources[0], rows, texts))
@@ -141,25 +143,29 @@ def build_result_table(
 
 def _build_table_one(compiled: CompiledPooledQuery, pooled: PooledResult) -> ResultTable:
     table = TableOne(compiled.terms, pooled)
-    paper = format_table_one(compiled.terms, pooled, table)
+    display_table = format_table_one(compiled.terms, pooled, table)
     with duckdb.connect(config=_SETTINGS) as database:
-        _create_input_table(database, _FIGURE_TYPES, list(_iter_table_one_rows(table)))
-        figures = pa.RecordBatchReader.from_stream(database.table("figures")).read_all()
-    texts = tuple(tuple(cell.text for cell in row) for row in paper.rows)
-    return ResultTable(figures, paper.headings, texts, paper.notes, is_paper=True)
+        _create_input_table(database, _TABLE_ONE_COLUMN_TYPES, list(_iter_table_one_rows(table)))
+        statistics = pa.RecordBatchReader.from_stream(database.table("figures")).read_all()
+    texts = tuple(tuple(cell.text for cell in row) for row in display_table.rows)
+    return ResultTable(statistics, display_table.headings, texts, display_table.notes, is_table_one=True)
 
 
 def _iter_table_one_rows(table: TableOne) -> Iterator[list[object]]:
-    """The rows with `_FIGURE_TYPES`. As in other results, a partial mean has a value, and a range has none."""
+    """The rows with `_TABLE_ONE_COLUMN_TYPES`. As in other results, a partial mean has a value, and a range has none."""
     for line in table.lines:
-        for group, figures in zip(table.groups, line.cells, strict=True):
+        for group, statistics in zip(table.groups, line.cells, strict=True):
             label = next((NO_VALUE if value is None else value for value in group), None)
-            for name, figure in figures.items():
-                is_exact = figure.is_point and figure.sites == table.asked
-                value = figure.low if is_exact or line.kind == "mean" else None
-                bounds = (figure.low, figure.high) if is_exact or line.kind != "mean" else (None, None)
+            for name, statistic_value in statistics.items():
+                is_exact = statistic_value.is_point and statistic_value.sites == table.site_count
+                value = statistic_value.low if is_exact or line.kind == "mean" else None
+                bounds = (
+                    (statistic_value.low, statistic_value.high)
+                    if is_exact or line.kind != "mean"
+                    else (None, None)
+                )
                 statistic = "missing_percent" if (line.kind, name) == ("missing", "percent") else name
-                sites = f"{figure.sites} of {table.asked}"
+                sites = f"{statistic_value.sites} of {table.site_count}"
                 yield [line.column, line.level, label, statistic, value, *bounds, sites, is_exact]
 
 
@@ -172,7 +178,7 @@ def require_evaluable_expressions(compiled: CompiledPooledQuery) -> None:
 
 
 def _get_measure_column(compiled: CompiledPooledQuery, statistic: Statistic) -> Column:
-    return require_key_or_measure(compiled.terms, compiled.plan.figures[statistic.figure].column)
+    return require_key_or_measure(compiled.terms, compiled.plan.figures[statistic.aggregate_index].column)
 
 
 def _compute_statistic_value(
@@ -198,19 +204,19 @@ def _compute_statistic_value(
 def _iter_input_rows(
     compiled: CompiledPooledQuery, sources: Sequence[PooledResult]
 ) -> Iterator[list[object]]:
-    """The rows of the table `figures`, with the columns of `_input_types`."""
+    """The rows of the table `figures`, with the columns of `_build_input_schema`."""
     for number, source in enumerate(sources):
-        for place, row in enumerate(source.rows):
-            cells, asked = row.cells, len(source.sites) + len(source.missing)
+        for index, row in enumerate(source.rows):
+            cells, site_count = row.cells, len(source.sites) + len(source.missing)
             parts, is_exact = list[object](), True
             for statistic, cell in zip(compiled.statistics, cells, strict=True):
                 value = _compute_statistic_value(compiled, statistic, cell)
-                is_whole = value.is_known and len(cell.sites) == asked
-                parts += (*value, is_whole, str(cell.sites), len(cell.sites))
-                is_exact &= is_whole
+                has_all_sites = value.is_known and len(cell.sites) == site_count
+                parts += (*value, has_all_sites, str(cell.sites), len(cell.sites))
+                is_exact &= has_all_sites
             site = source.sites[0] if number else ALL_SITES
             sites = min(len(cell.sites) for cell in cells)
-            yield [number, place, site, sites, asked, is_exact, *row.group, *parts]
+            yield [number, index, site, sites, site_count, is_exact, *row.group, *parts]
 
 
 def _list_group_sql_types(compiled: CompiledPooledQuery) -> list[str]:
@@ -222,8 +228,8 @@ def _list_group_sql_types(compiled: CompiledPooledQuery) -> list[str]:
 def _build_input_schema(compiled: CompiledPooledQuery) -> dict[str, str]:
     types = {"source": "INT", "place": "INT", "site": "VARCHAR", "sites": "BIGINT", "asked": "INT"}
     types["exact"] = "BOOLEAN"
-    types |= {f"group_{place}": sql_type for place, sql_type in enumerate(_list_group_sql_types(compiled))}
-    for place, statistic in enumerate(compiled.statistics):
+    types |= {f"group_{index}": sql_type for index, sql_type in enumerate(_list_group_sql_types(compiled))}
+    for index, statistic in enumerate(compiled.statistics):
         number = "BIGINT" if statistic.function in ("count", "histogram") else "DOUBLE"
         if statistic.function == "sum":
             column = _get_measure_column(compiled, statistic)
@@ -231,7 +237,7 @@ def _build_input_schema(compiled: CompiledPooledQuery) -> dict[str, str]:
                 column.type, number
             )
         parts = {"low": number, "high": number, "known": "BOOLEAN", "exact": "BOOLEAN", "basis": "VARCHAR"}
-        types |= {f"{name}_{place}": sql_type for name, sql_type in (parts | {"sites": "INT"}).items()}
+        types |= {f"{name}_{index}": sql_type for name, sql_type in (parts | {"sites": "INT"}).items()}
     return types
 
 
@@ -239,25 +245,27 @@ def _create_input_table(database: Any, types: Mapping[str, str], inputs: Sequenc
     """Create the table `figures`."""
     numbered = enumerate(types.items(), 1)
     columns = (
-        f"CAST(parts[{place}] AS {sql_type}) AS {quote_identifier(name)}"
-        for place, (name, sql_type) in numbered
+        f"CAST(parts[{index}] AS {sql_type}) AS {quote_identifier(name)}"
+        for index, (name, sql_type) in numbered
     )
     rows = f"""SELECT unnest(from_json({quote_literal(msgspec.json.encode(inputs).decode())}, '[["VARCHAR"]]')) AS parts"""
     database.execute(f"CREATE TABLE figures AS SELECT {', '.join(columns)} FROM ({rows})")
 
 
 def _run_query(compiled: CompiledPooledQuery, inputs: Sequence[Sequence[object]]) -> Any:
-    ranges, items = RangeSqlBuilder(compiled), ["source", "place", "site", "sites", "exact", "is_sure"]
-    for place, (_, node) in enumerate(compiled.outputs):
+    sql_builder, items = RangeSqlBuilder(compiled), ["source", "place", "site", "sites", "exact", "is_sure"]
+    for index, (_, node) in enumerate(compiled.outputs):
         value = build_value_sql(node)
-        if ranges.has_bounds(node):
-            low, high = ranges.build_bounds_sql(node)
+        if sql_builder.has_bounds(node):
+            low, high = sql_builder.build_bounds_sql(node)
             value = f"CASE WHEN exact_{node.collect_texts('statistic')[0]} THEN {value} END"
-            items += (f"{low} AS out_{place}_low", f"{high} AS out_{place}_high")
-        items += (f"{value} AS out_{place}", f"{build_is_known_sql(node)} AS has_{place}")
+            items += (f"{low} AS out_{index}_low", f"{high} AS out_{index}_high")
+        items += (f"{value} AS out_{index}", f"{build_is_known_sql(node)} AS has_{index}")
         if sites := ", ".join(f"sites_{statistic}" for statistic in node.collect_texts("statistic")):
-            items.append(f"least({sites}) || ' of ' || asked AS out_{place}_sites")
-    query = f"SELECT {', '.join(items)} FROM figures JOIN ({ranges.build_row_selection_sql()}) USING (place)"
+            items.append(f"least({sites}) || ' of ' || asked AS out_{index}_sites")
+    query = (
+        f"SELECT {', '.join(items)} FROM figures JOIN ({sql_builder.build_row_selection_sql()}) USING (place)"
+    )
     with duckdb.connect(config=_SETTINGS) as database:
         _create_input_table(database, _build_input_schema(compiled), inputs)
         try:
@@ -277,24 +285,27 @@ def _assign_column_names(
     names = {"site": "site"} if by_site else {}
     headings, taken = [*names], {*names, "sites", "exact"}
 
-    def reserve_unique_name(wanted: str, suffixes: Sequence[str]) -> str:
-        numbered = (f"{wanted}_{number}" if number else wanted for number in count())
+    def reserve_unique_name(preferred_name: str, suffixes: Sequence[str]) -> str:
+        numbered = (f"{preferred_name}_{number}" if number else preferred_name for number in count())
         name = next(
             name for name in numbered if taken.isdisjoint((name + suffix).casefold() for suffix in suffixes)
         )
         taken.update((name + suffix).casefold() for suffix in suffixes)
         return name
 
-    ranges = RangeSqlBuilder(compiled)
-    endings = [("", "_low", "_high") if ranges.has_bounds(node) else ("",) for _, node in compiled.outputs]
+    sql_builder = RangeSqlBuilder(compiled)
+    suffixes_by_output = [
+        ("", "_low", "_high") if sql_builder.has_bounds(node) else ("",) for _, node in compiled.outputs
+    ]
     # A name that the question gives wins over the name of a column of sites.
     chosen = [
-        reserve_unique_name(wanted, endings[place]) for place, (wanted, _) in enumerate(compiled.outputs)
+        reserve_unique_name(preferred_name, suffixes_by_output[index])
+        for index, (preferred_name, _) in enumerate(compiled.outputs)
     ]
-    for place, name in enumerate(chosen):
-        names |= {f"out_{place}{suffix}": name + suffix for suffix in endings[place]}
-        if compiled.outputs[place][1].collect_texts("statistic"):
-            names[f"out_{place}_sites"] = reserve_unique_name(f"{name}_sites", ("",))
+    for index, name in enumerate(chosen):
+        names |= {f"out_{index}{suffix}": name + suffix for suffix in suffixes_by_output[index]}
+        if compiled.outputs[index][1].collect_texts("statistic"):
+            names[f"out_{index}_sites"] = reserve_unique_name(f"{name}_sites", ("",))
         headings.append(escape_column_name(name))
     return names | {"sites": "sites", "exact": "exact"}, (*headings, "sites", "exact")
 
@@ -302,24 +313,26 @@ def _assign_column_names(
 def _list_referenced_statistics(
     compiled: CompiledPooledQuery, node: SqlNode, cells: Sequence[PooledCell]
 ) -> list[tuple[Statistic, PooledCell]]:
-    return [(compiled.statistics[place], cells[place]) for place in map(int, node.collect_texts("statistic"))]
+    return [(compiled.statistics[index], cells[index]) for index in map(int, node.collect_texts("statistic"))]
 
 
-def _format_cell(ranges: RangeSqlBuilder, place: int, row: Mapping[str, Any], source: PooledResult) -> str:
-    node = ranges.compiled.outputs[place][1]
+def _format_cell(
+    sql_builder: RangeSqlBuilder, index: int, row: Mapping[str, Any], source: PooledResult
+) -> str:
+    node = sql_builder.compiled.outputs[index][1]
     cells = [
         cell
         for _, cell in _list_referenced_statistics(
-            ranges.compiled, node, source.rows[int(row["place"])].cells
+            sql_builder.compiled, node, source.rows[int(row["place"])].cells
         )
     ]
     basis = format_coverage_suffix(cells[0], len(source.sites) + len(source.missing)) if cells else ""
     value, low, high = (
-        _format_for_display(row.get(f"out_{place}{suffix}")) for suffix in ("", "_low", "_high")
+        _format_for_display(row.get(f"out_{index}{suffix}")) for suffix in ("", "_low", "_high")
     )
     if (low, high) != (None, None):
         return format_range(low, high, least="0" if isinstance(cells[0], PooledCount) else None) + basis
-    if row[f"has_{place}"]:
+    if row[f"has_{index}"]:
         return (NO_VALUE if value is None else value) + basis
     if not all(cell.sites for cell in cells):
         return WITHHELD
@@ -365,9 +378,9 @@ def _iter_result_notes(
         for row in pooled.rows
         for pair in _list_referenced_statistics(compiled, node, row.cells)
     )
-    asked = len(pooled.sites) + len(pooled.missing)
+    site_count = len(pooled.sites) + len(pooled.missing)
     if not all(
-        len(cell.sites) == asked and _compute_statistic_value(compiled, key, cell).is_known
+        len(cell.sites) == site_count and _compute_statistic_value(compiled, key, cell).is_known
         for key, cell in keys
     ):
         yield (
@@ -390,30 +403,34 @@ def require_result_path(path: Path) -> None:
 def write_result(result: ResultTable, path: Path) -> None:
     """Write the whole file, or leave the path as it is. Raises: ConfigError."""
     require_result_path(path)
-    draft = path.with_name(f".comity-{secrets.token_hex(8)}")
+    temp_path = path.with_name(f".comity-{secrets.token_hex(8)}")
     try:
-        with draft.open("xb") as file:
-            copy_permissions(draft, path)
+        with temp_path.open("xb") as file:
+            copy_permissions(temp_path, path)
             if path.suffix.lower() == ".csv":
                 file.write(_encode_csv(result))
             else:
-                noted = result.table.replace_schema_metadata({"comity notes": "\n".join(result.notes)})
-                importlib.import_module("pyarrow.parquet").write_table(noted, file)
+                table_with_notes = result.table.replace_schema_metadata(
+                    {"comity notes": "\n".join(result.notes)}
+                )
+                importlib.import_module("pyarrow.parquet").write_table(table_with_notes, file)
             file.flush()
             os.fsync(file.fileno())
-        draft.replace(path)
+        temp_path.replace(path)
     except OSError as exc:
         raise ConfigError(f"Cannot write {path}: {exc.strerror}. Specify a different path.") from exc
     finally:
         with suppress(OSError):
-            draft.unlink()
+            temp_path.unlink()
 
 
 def _encode_csv(result: ResultTable) -> bytes:
     def format_csv_field(value: object) -> str:
         if isinstance(value, str):
-            inert = _FORMULA.sub(lambda start: f"{start[1]}'{start[2]}" if start[2] else start[0], value)
-            return '"' + inert.replace('"', '""') + '"'
+            escaped = _FORMULA_START.sub(
+                lambda start: f"{start[1]}'{start[2]}" if start[2] else start[0], value
+            )
+            return '"' + escaped.replace('"', '""') + '"'
         return "" if value is None else _format_plain_value(value)
 
     rows: list[Any] = [
@@ -421,7 +438,7 @@ def _encode_csv(result: ResultTable) -> bytes:
         *result.texts,
         [" ".join(result.notes), *[None] * (len(result.headings) - 1)],
     ]
-    if not result.is_paper:
+    if not result.is_table_one:
         rows = [result.table.column_names, *(row.values() for row in result.table.to_pylist())]
     text = "".join(",".join(map(format_csv_field, row)) + "\r\n" for row in rows)
     # Spreadsheets know UTF-8 only by its mark.

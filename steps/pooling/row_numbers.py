@@ -16,14 +16,14 @@ from comity.steps.pooling.column_conversion import as_text, replace_placeholders
 from comity.steps.pooling.layers import Array, concatenate_ranges, find_run_starts, hash_splitmix64
 from comity.steps.tables.pandas_types import decode_dictionary, pa, pc, pd
 
-_HASHED_TOGETHER: Final = 262_144
+_HASH_BATCH_SIZE: Final = 262_144
 _NEARLY_ALL: Final = 0.9
 _REPLACED_MAX: Final = 0.25
 """If a larger share of the rows has gone and as many are new, they may be the same rows in another form."""
 _FEW_ROWS: Final = 20
 """Among fewer rows, any column may be distinct by chance."""
 _ROUNDS: Final = 3
-_SPELLINGS: Final = (
+_NORMALIZATION_PATTERNS: Final = (
     (r"^(\d{4}-\d\d-\d\d)[t ]00:00:00(\.0+)?z?$", r"\1"),
     (r"^(-?\d+)(?:\.0*|(\.\d*[1-9])0+)$", r"\1\2"),
     (r"^0+(\d+)$", r"\1"),
@@ -49,73 +49,78 @@ class RowLedger:
 
     def match_columns(self, columns: Mapping[str, Array]) -> dict[str, int]:
         """The place of each known column: by its name, or by its values if it was renamed."""
-        places = {name: self.names.index(name) for name in columns if name in self.names}
+        column_indexes = {name: self.names.index(name) for name in columns if name in self.names}
         renamed = [
-            (_compute_overlap(columns[name], hashes[self.present]), name, place)
-            for name in columns.keys() - places.keys()
-            for place, hashes in enumerate(self.hashes)
-            if place not in places.values()
+            (_compute_overlap(columns[name], hashes[self.present]), name, column_index)
+            for name in columns.keys() - column_indexes.keys()
+            for column_index, hashes in enumerate(self.hashes)
+            if column_index not in column_indexes.values()
         ]
-        for overlap, name, place in sorted(renamed, reverse=True):
-            is_free = name not in places and place not in places.values()
+        for overlap, name, column_index in sorted(renamed, reverse=True):
+            is_free = name not in column_indexes and column_index not in column_indexes.values()
             if is_free and overlap >= _NEARLY_ALL:
-                places[name] = place
-        return places
+                column_indexes[name] = column_index
+        return column_indexes
 
     def match_rows(
-        self, columns: Mapping[str, Array], places: Mapping[str, int], person: str
+        self, columns: Mapping[str, Array], column_indexes: Mapping[str, int], person: str
     ) -> Array | None:
         """The number of each row, or -1 for a new row. None if the rows cannot be recognised."""
-        new = {name: columns[name] for name in places}
-        old = {name: self.hashes[place] for name, place in places.items()}
+        new = {name: columns[name] for name in column_indexes}
+        old = {name: self.hashes[column_index] for name, column_index in column_indexes.items()}
         has_persons = (
             person in new and 2 * _compute_overlap(np.unique(new[person]), np.unique(old[person])) >= 1
         )
-        if not has_persons and 2 * len(places) <= min(len(columns), len(self.names)):
+        if not has_persons and 2 * len(column_indexes) <= min(len(columns), len(self.names)):
             return None
         numbers = np.full(len(next(iter(new.values()))), -1)
-        rows, free = np.arange(len(numbers)), np.argsort(~self.present, kind="stable")
+        rows, unmatched_old_rows = np.arange(len(numbers)), np.argsort(~self.present, kind="stable")
 
         def match_on_columns(names: Sequence[str]) -> None:
-            nonlocal rows, free
-            if min(len(names), len(rows), len(free)):
-                partners = pd.Index(_compute_unique_row_keys(old, names, free)).get_indexer(
+            nonlocal rows, unmatched_old_rows
+            if min(len(names), len(rows), len(unmatched_old_rows)):
+                matches = pd.Index(_compute_unique_row_keys(old, names, unmatched_old_rows)).get_indexer(
                     _compute_unique_row_keys(new, names, rows)
                 )
-                numbers[rows[partners >= 0]] = free[partners[partners >= 0]]
-                rows, free = rows[partners < 0], np.delete(free, partners[partners >= 0])
+                numbers[rows[matches >= 0]] = unmatched_old_rows[matches[matches >= 0]]
+                rows, unmatched_old_rows = (
+                    rows[matches < 0],
+                    np.delete(unmatched_old_rows, matches[matches >= 0]),
+                )
 
         match_on_columns(list(new))
         for _ in range(_ROUNDS):
-            if min(len(rows), len(free)) >= _FEW_ROWS:
+            if min(len(rows), len(unmatched_old_rows)) >= _FEW_ROWS:
                 match_on_columns(
                     _find_unchanged_columns(
                         _salt_hashes_by_column(new, rows),
-                        _salt_hashes_by_column(old, free),
+                        _salt_hashes_by_column(old, unmatched_old_rows),
                         person,
                         has_persons=has_persons,
                     )
                 )
         tolerated = len(numbers) if has_persons else _REPLACED_MAX * min(len(numbers), self.present.sum())
-        if min(len(rows), self.present[free].sum()) <= max(tolerated, _FEW_ROWS):
+        if min(len(rows), self.present[unmatched_old_rows].sum()) <= max(tolerated, _FEW_ROWS):
             for changed in (name for name in new if name != person):
                 match_on_columns([name for name in new if name != changed])
             match_on_columns([person] if has_persons else [])
-        return numbers if min(len(rows), self.present[free].sum()) <= tolerated else None
+        return numbers if min(len(rows), self.present[unmatched_old_rows].sum()) <= tolerated else None
 
-    def add_version(self, columns: Mapping[str, Array], places: dict[str, int], numbers: Array) -> None:
+    def add_version(
+        self, columns: Mapping[str, Array], column_indexes: dict[str, int], numbers: Array
+    ) -> None:
         """Take in a version. New rows get their numbers in `numbers`, and new columns their places in `places`."""
-        known, added = len(self.present), int((numbers < 0).sum())
-        numbers[numbers < 0] = np.arange(known, known + added)
-        self.present = np.zeros(known + added, bool)
+        known_count, added = len(self.present), int((numbers < 0).sum())
+        numbers[numbers < 0] = np.arange(known_count, known_count + added)
+        self.present = np.zeros(known_count + added, bool)
         self.present[numbers] = True
         self.hashes = [np.pad(hashes, (0, added)) for hashes in self.hashes]
         for name, hashes in columns.items():
-            if places.setdefault(name, len(self.names)) == len(self.names):
+            if column_indexes.setdefault(name, len(self.names)) == len(self.names):
                 self.names.append(name)
-                self.hashes.append(np.zeros(known + added, "<u4"))
-            self.names[places[name]] = name
-            self.hashes[places[name]][numbers] = hashes
+                self.hashes.append(np.zeros(known_count + added, "<u4"))
+            self.names[column_indexes[name]] = name
+            self.hashes[column_indexes[name]][numbers] = hashes
 
 
 def hash_column_values(cells: Any, key: bytes) -> Array:
@@ -123,11 +128,11 @@ def hash_column_values(cells: Any, key: bytes) -> Array:
     encoded = pc.dictionary_encode(decode_dictionary(cells).combine_chunks(), null_encoding="encode")
     hash_key = bytes(byte & 127 for byte in hmac.digest(key, b"values", "sha256")[:16]).decode()
     hashes = np.zeros(len(encoded.dictionary), "<u4")
-    for start in range(0, len(hashes), _HASHED_TOGETHER):
+    for start in range(0, len(hashes), _HASH_BATCH_SIZE):
         texts = pc.utf8_lower(
-            replace_placeholders_with_null(as_text(encoded.dictionary.slice(start, _HASHED_TOGETHER)))
+            replace_placeholders_with_null(as_text(encoded.dictionary.slice(start, _HASH_BATCH_SIZE)))
         )
-        for spelling, plain in _SPELLINGS:
+        for spelling, plain in _NORMALIZATION_PATTERNS:
             texts = pc.replace_substring_regex(texts, spelling, plain)
         objects = texts.fill_null("").to_numpy(zero_copy_only=False)
         part = np.maximum(pd.util.hash_array(objects, hash_key=hash_key, categorize=False).astype("<u4"), 1)
@@ -138,8 +143,8 @@ def hash_column_values(cells: Any, key: bytes) -> Array:
 def _salt_hashes_by_column(columns: Mapping[str, Array], rows: Array) -> dict[str, Array]:
     """Hashes that differ from column to column, so that their sum stands for a row."""
     return {
-        name: hash_splitmix64(hashes[rows].astype(np.uint64) + np.uint64(place << 32))
-        for place, (name, hashes) in enumerate(columns.items())
+        name: hash_splitmix64(hashes[rows].astype(np.uint64) + np.uint64(column_index << 32))
+        for column_index, (name, hashes) in enumerate(columns.items())
     }
 
 
@@ -158,28 +163,28 @@ def _compute_unique_row_keys(columns: Mapping[str, Array], names: Sequence[str],
     return keys
 
 
-def _compute_overlap(ours: Array, theirs: Array) -> float:
+def _compute_overlap(new_hashes: Array, old_hashes: Array) -> float:
     """The share of the shorter array's values that have a partner of their own in the other."""
-    left, left_counts = np.unique(ours, return_counts=True)
-    right, right_counts = np.unique(theirs, return_counts=True)
+    left, left_counts = np.unique(new_hashes, return_counts=True)
+    right, right_counts = np.unique(old_hashes, return_counts=True)
     _, in_left, in_right = np.intersect1d(left, right, assume_unique=True, return_indices=True)
-    partners = np.minimum(left_counts[in_left], right_counts[in_right]).sum()
-    return float(partners / max(1, min(len(ours), len(theirs))))
+    matches = np.minimum(left_counts[in_left], right_counts[in_right]).sum()
+    return float(matches / max(1, min(len(new_hashes), len(old_hashes))))
 
 
 def _find_unchanged_columns(
-    ours: Mapping[str, Array], theirs: Mapping[str, Array], person: str, *, has_persons: bool
+    new_hashes: Mapping[str, Array], old_hashes: Mapping[str, Array], person: str, *, has_persons: bool
 ) -> list[str]:
     """Columns in which most of these rows have kept their values, if they are enough to recognise a row."""
 
     def compute_column_overlap(names: Sequence[str]) -> float:
         return (
-            _compute_overlap(_combine_row_hashes(ours, names), _combine_row_hashes(theirs, names))
+            _compute_overlap(_combine_row_hashes(new_hashes, names), _combine_row_hashes(old_hashes, names))
             if names
             else 0
         )
 
-    ordered = sorted(ours, key=lambda name: (name != person, -len(pd.unique(ours[name]))))
+    ordered = sorted(new_hashes, key=lambda name: (name != person, -len(pd.unique(new_hashes[name]))))
     all_but_one = [[name for name in ordered if name != changed] for changed in ordered if changed != person]
     chosen = max(all_but_one, key=compute_column_overlap, default=list[str]())
     if compute_column_overlap(chosen) >= _NEARLY_ALL:
@@ -191,5 +196,5 @@ def _find_unchanged_columns(
             chosen.append(name)
     if has_persons or not chosen:
         return chosen
-    keys = _combine_row_hashes(ours, chosen)
+    keys = _combine_row_hashes(new_hashes, chosen)
     return chosen if len(pd.unique(keys)) >= _NEARLY_ALL * len(keys) else []

@@ -77,57 +77,59 @@ class SiteTable:
         cut: DataCut | None = None,
     ) -> None:
         def convert_in_time_zone(zone: str) -> ConvertedColumns:
-            timed = restore_spark_time_zones(kept, source.schema) if zone else kept
-            return convert_to_table_terms(timed, replace(terms, person=None), columns, values, zone)
+            zoned_table = restore_spark_time_zones(kept, source.schema) if zone else kept
+            return convert_to_table_terms(zoned_table, replace(terms, person=None), columns, values, zone)
 
-        def has_same_dates(earlier: str) -> bool:
-            if earlier == zone or convert_in_time_zone(earlier).table.equals(
+        def has_same_dates(earlier_zone: str) -> bool:
+            if earlier_zone == zone or convert_in_time_zone(earlier_zone).table.equals(
                 convert_in_time_zone(zone).table
             ):
                 return True
             if memory and memory.latest_layer_id:
-                self.assumptions.append(explain_time_zone_change(earlier))
+                self.assumptions.append(explain_time_zone_change(earlier_zone))
             return False
 
-        self.terms, self.misfits, self.assumptions = terms, dict[str, str](), list[str]()
+        self.terms, self.column_errors, self.assumptions = terms, dict[str, str](), list[str]()
         self.numbering: RowNumbering | None = None
-        self.is_unrecognised = False
-        places = np.asarray(positions, np.int64)
+        self.is_unrecognized = False
+        indexes = np.asarray(positions, np.int64)
         person, numbers = (
-            by_row[places]
+            by_row[indexes]
             for by_row in self._identify_rows(source, columns, values, memory, zone, has_same_dates)
         )
-        self.lacks_cut, self.waiting_rows = False, 0
+        self.lacks_cut, self.rows_after_cut = False, 0
         if cut is not None:
             is_in_cut = self._flag_rows_in_data_cut(cut, memory, numbers)
             kept, person, numbers = kept.filter(pa.array(is_in_cut)), person[is_in_cut], numbers[is_in_cut]
-        fitted = convert_in_time_zone(zone)
-        self.misfits = fitted.misfits | self.misfits
+        converted = convert_in_time_zone(zone)
+        self.column_errors = converted.errors | self.column_errors
         self.assumptions[:0] = [
             *describe_assumed_encoding(source),
-            *describe_time_zone_use(fitted.zoned, zone),
+            *describe_time_zone_use(converted.zoned_columns, zone),
         ]
         self.rows, self.persons = len(person), int(np.count_nonzero(np.bincount(person)[1:]))
         order = np.argsort(person, kind="stable")
         self.person, self.numbers = person[order].astype(np.int32), numbers[order].astype(np.int32)
-        self.mixed_numbers = hash_splitmix64(self.numbers).view(np.int64)
+        self.hashed_row_numbers = hash_splitmix64(self.numbers).view(np.int64)
         self.all_rows = GroupedRows(np.arange(self.rows), np.ones(self.rows, np.uint8), self.person, 2)
         self.filled: dict[str, Array] = {}
         self.measures: dict[str, Measure] = {}
         self._cells: dict[str, Any] = {}
         self._encoded: dict[str, Any] = {}
-        offered = [column for column in terms.columns if column.name in fitted.sources]
+        offered = [column for column in terms.columns if column.name in converted.sources]
         for column in offered:
-            cells = self._cells[column.name] = fitted.table.column(column.name).take(order).combine_chunks()
+            cells = self._cells[column.name] = (
+                converted.table.column(column.name).take(order).combine_chunks()
+            )
             self.filled[column.name] = cells.is_valid().to_numpy(zero_copy_only=False)
         keys = [self._cells[column.name] for column in offered if column.key]
         for column in offered:
             cells = self._cells[column.name]
             if column.measure and memory and self.numbering:
-                place = self.numbering.places.get(fitted.sources[column.name])
-                names = (f"column {place}", f"measure {column.name.casefold()}")
-                hashed = partial(_hash_values_by_row_number, cells, self.numbers, memory.key)
-                self.measures[column.name] = Measure(column, cells, names, hashed, keys)
+                column_index = self.numbering.places.get(converted.sources[column.name])
+                names = (f"column {column_index}", f"measure {column.name.casefold()}")
+                compute_hashes = partial(_hash_values_by_row_number, cells, self.numbers, memory.key)
+                self.measures[column.name] = Measure(column, cells, names, compute_hashes, keys)
         self._database = duckdb.connect(config=_SETTINGS)
         self._database.execute("SET enable_external_access = false; SET lock_configuration = true")
 
@@ -141,7 +143,7 @@ class SiteTable:
             elif pa.types.is_decimal(cells.type) or cells.type in (pa.int64(), pa.float64(), pa.bool_()):
                 values = cells.cast(pa.float64(), safe=False).fill_null(0).to_numpy()
                 numeric[name] = NumericColumn(values, self.filled[name])
-        return RelationFinder(numeric, np.argsort(self.mixed_numbers))
+        return RelationFinder(numeric, np.argsort(self.hashed_row_numbers))
 
     def list_sum_families(self, names: Iterable[str]) -> tuple[str, ...]:
         """Return the families under which the memory stores the sums of these columns."""
@@ -153,53 +155,55 @@ class SiteTable:
         source: Table,
         columns: Mapping[str, str],
         values: Mapping[str, Mapping[str, str]],
-        memory: ResponseHistory | None,
+        history: ResponseHistory | None,
         zone: str,
-        has_same_days: Callable[[str], bool],
+        has_same_dates: Callable[[str], bool],
     ) -> tuple[Array, Array]:
         """The person and the number of each row. Without a numbering, a row's number is its place."""
         numbers = np.arange(source.num_rows)
         person, ids = numbers + 1, None
-        if memory is not None and memory.is_full:
-            memory = None
-        reading = msgspec.json.encode([self.terms, columns, values, zone], order="sorted")
+        if history is not None and history.is_full:
+            history = None
+        encoded_settings = msgspec.json.encode([self.terms, columns, values, zone], order="sorted")
         digest = (
-            hmac.digest(memory.key, reading + hash_arrow_table(source).encode(), "sha256") if memory else b""
+            hmac.digest(history.key, encoded_settings + hash_arrow_table(source).encode(), "sha256")
+            if history
+            else b""
         )
-        if memory and (last := memory.find_last_version(digest)):
+        if history and (last := history.find_last_version(digest)):
             self.numbering = last.numbering
             return np.frombuffer(last.persons, "<i4"), np.frombuffer(last.numbers, "<i4")
         if self.terms.person:
             identified = convert_to_table_terms(source, replace(self.terms, columns=()), columns, values)
-            self.misfits.update(identified.misfits)
+            self.column_errors.update(identified.errors)
             if not identified.sources:
                 return np.zeros_like(numbers), numbers
             ids = identified.table.column(0)
             person = pc.dictionary_encode(ids.combine_chunks()).indices.fill_null(-1).to_numpy() + 1
-        if memory is None or not person.any():
+        if history is None or not person.any():
             return person, numbers
-        by_column, person_column = self._hash_source_columns(source, ids, columns, memory)
-        numbered = memory.assign_row_numbers(self.terms.name, by_column, person_column, zone, has_same_days)
-        self.is_unrecognised = numbered is None
+        by_column, person_column = self._hash_source_columns(source, ids, columns, history)
+        numbered = history.assign_row_numbers(self.terms.name, by_column, person_column, zone, has_same_dates)
+        self.is_unrecognized = numbered is None
         if numbered is not None:
             self.numbering, numbers = numbered
             as_bytes = (array.astype("<i4").tobytes() for array in (numbers, person))
-            memory.save_last_version(NumberedVersion(digest, numbered[0], *as_bytes))
+            history.save_last_version(NumberedVersion(digest, numbered[0], *as_bytes))
         return person, numbers
 
-    def _flag_rows_in_data_cut(self, cut: DataCut, memory: ResponseHistory | None, numbers: Array) -> Array:
+    def _flag_rows_in_data_cut(self, cut: DataCut, history: ResponseHistory | None, numbers: Array) -> Array:
         """Whether the data cut has each row. It has none if the memory does not know it."""
         by_number = None
-        if memory and self.numbering:
-            by_number = memory.get_data_cut_mask(cut.name, self.numbering.ledger, is_new=cut.is_new)
+        if history and self.numbering:
+            by_number = history.get_data_cut_mask(cut.name, self.numbering.ledger, is_new=cut.is_new)
         if by_number is None:
             self.lacks_cut = True
             return np.zeros(len(numbers), bool)
-        self.waiting_rows = int((~by_number[numbers]).sum())
+        self.rows_after_cut = int((~by_number[numbers]).sum())
         return by_number[numbers]
 
     def _hash_source_columns(
-        self, source: Table, ids: Any, columns: Mapping[str, str], memory: ResponseHistory
+        self, source: Table, ids: Any, columns: Mapping[str, str], history: ResponseHistory
     ) -> tuple[dict[str, Array], str]:
         """The hashes by which the memory recognises rows, and the name of the person's column."""
         offered = [name for column in self.terms.names if (name := find_site_column(source, column, columns))]
@@ -214,7 +218,7 @@ class SiteTable:
             # Nested and binary values have no text.
             with contextlib.suppress(pa.ArrowException, KeyError):
                 cells = ids if name == person else replace_view_types(source.select([name])).column(0)
-                hashes[name] = hash_column_values(cells, memory.key)
+                hashes[name] = hash_column_values(cells, history.key)
         return hashes, person
 
     def filter_and_group(self, plan: QueryPlan) -> tuple[GroupedRows, list[Any]]:
@@ -226,34 +230,37 @@ class SiteTable:
             return self.all_rows, []
         rows = np.arange(self.rows)
         if plan.where:
-            passes, places = self._evaluate_sql(f"coalesce(({plan.where}), false)")
-            rows = np.flatnonzero(passes.to_numpy(zero_copy_only=False)[places])
+            passes, indexes = self._evaluate_sql(f"coalesce(({plan.where}), false)")
+            rows = np.flatnonzero(passes.to_numpy(zero_copy_only=False)[indexes])
         cell, end, texts = np.zeros(len(rows), np.int64), 1, list[Any]()
         for group in plan.groups:
-            labels, places = self._evaluate_sql(f"CAST(({group.sql}) AS VARCHAR)")
+            labels, indexes = self._evaluate_sql(f"CAST(({group.sql}) AS VARCHAR)")
             ranks = pc.rank(labels, tiebreaker="dense").to_numpy().astype(np.int32) - 1
             width = int(ranks.max(initial=0)) + 1
             cell *= width
-            cell += ranks.take(places[rows])
+            cell += ranks.take(indexes[rows])
             end *= width
             if end > GROUPS_MAX:
                 cell, distinct = pd.factorize(cell, sort=True)
                 end = len(distinct)
-            texts.append(pa.DictionaryArray.from_arrays(places, labels, safe=False))
+            texts.append(pa.DictionaryArray.from_arrays(indexes, labels, safe=False))
         return GroupedRows.from_unsorted(rows, cell + 1, self.person[rows], end + 1), texts
 
     def _evaluate_sql(self, sql: str) -> tuple[Any, Array]:
         """The results of an expression, and for each row the place of its result."""
         arguments = {name: cells for name, cells in self._cells.items() if quote_identifier(name) in sql}
         if len(arguments) > 1:
-            places = np.arange(self.rows)
+            indexes = np.arange(self.rows)
         elif arguments:
             ((name, cells),) = arguments.items()
             if name not in self._encoded:
                 self._encoded[name] = pc.dictionary_encode(cells, null_encoding="encode")
-            arguments, places = {name: self._encoded[name].dictionary}, self._encoded[name].indices.to_numpy()
+            arguments, indexes = (
+                {name: self._encoded[name].dictionary},
+                self._encoded[name].indices.to_numpy(),
+            )
         else:
-            arguments, places = {"_": pa.array([0])}, np.zeros(self.rows, np.int32)
+            arguments, indexes = {"_": pa.array([0])}, np.zeros(self.rows, np.int32)
         try:
             results = pa.table(self._database.from_arrow(pa.table(arguments)).project(sql).arrow())
         except (duckdb.Error, pa.ArrowException, OSError):
@@ -261,7 +268,7 @@ class SiteTable:
             raise PooledQueryError(
                 "The site could not evaluate a filter or GROUP BY expression. Simplify the expression."
             ) from None
-        return results.column(0).combine_chunks(), places
+        return results.column(0).combine_chunks(), indexes
 
 
 def hash_arrow_table(table: Table) -> str:

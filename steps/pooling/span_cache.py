@@ -1,6 +1,6 @@
 """Builds the span of each kind of figure from a memory's layers, chooses the persons that it watches, and caches it.
 
-The test may ignore any persons, because `Growth` refuses each figure that is derivable only without them.
+The test may ignore any persons, because `SpanExtension` refuses each figure that is derivable only without them.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from comity.steps.pooling.layers import (
     np,
     unpack_cell_labels,
 )
-from comity.steps.pooling.spans import EMPTY, FIGURES_MAX, AggregateVectors, Span, SpanExtension
+from comity.steps.pooling.spans import EMPTY_SPAN, SPAN_AGGREGATES_MAX, AggregateVectors, Span, SpanExtension
 from comity.steps.tables.pandas_types import pd
 
 ATOMS_MAX: Final = 50_000
 """Beyond so many atoms, a span watches only a sample with about so many coordinates."""
 WATCHED_GROUPS: Final = 20
 """A sample has so many least groups of persons from each figure, if it has them: 100 persons by default."""
-_ROWS_OF_PERSON: Final = 16
+_ROWS_PER_PERSON: Final = 16
 """A figure whose rows in the sample would be enough for persons with so many rows needs no further persons."""
 _AggregateId: TypeAlias = tuple[bytes, bytes, int]
 """The arrays that a layer names, and one of its cells."""
@@ -61,7 +61,7 @@ class LedgerContext:
 
     ledger: int
     person: int | None
-    least: int
+    min_group_size: int
     owners: Array
     read: Callable[[bytes], bytes]
 
@@ -72,7 +72,7 @@ class _WatchedPersons:
 
     share: float = 1.0
     added: Array = field(default_factory=lambda: np.zeros(0, np.int64))
-    aside: Array = field(default_factory=lambda: np.zeros(0, np.int64))
+    excluded: Array = field(default_factory=lambda: np.zeros(0, np.int64))
 
 
 class _SpanState(NamedTuple):
@@ -88,15 +88,15 @@ class DraftedSpan(NamedTuple):
     """The span of a draft. It saves the work of growing `state` again, if just its `figures` leave."""
 
     state: _SpanState
-    figures: set[_AggregateId]
+    aggregates: set[_AggregateId]
 
 
-def _needs_sample(watch: _WatchedPersons, growth: SpanExtension) -> bool:
-    return watch.share == 1 and growth.atoms > ATOMS_MAX
+def _needs_sample(watch: _WatchedPersons, extension: SpanExtension) -> bool:
+    return watch.share == 1 and extension.atoms > ATOMS_MAX
 
 
-def compute_span_key(ledger: int, person: int | None, least: int, kind: AggregateKind) -> bytes:
-    return hashlib.sha256(msgpack.encode([ledger, person, least, kind])).digest()
+def compute_span_key(ledger: int, person: int | None, min_group_size: int, kind: AggregateKind) -> bytes:
+    return hashlib.sha256(msgpack.encode([ledger, person, min_group_size, kind])).digest()
 
 
 class SpanBuilder:
@@ -117,12 +117,12 @@ class SpanBuilder:
     ) -> None:
         self._store, self._context, self._kind, self._amounts = store, context, kind, amounts
         self._salt = np.frombuffer(hmac.digest(store.key, b"spans", "sha256"), "<i8")
-        self._is_fresh, self._wanted = is_fresh, WATCHED_GROUPS * context.least
+        self._is_fresh, self._target_sample_size = is_fresh, WATCHED_GROUPS * context.min_group_size
         self._secrets: dict[bytes, tuple[Array, Array, Array]] = {}
         self._layers = (
             [] if is_fresh else history or list(filter(kind.includes, store.list_layers(context.ledger)))
         )
-        self._name = compute_span_key(context.ledger, context.person, context.least, kind)
+        self._cache_key = compute_span_key(context.ledger, context.person, context.min_group_size, kind)
 
     @property
     def is_empty(self) -> bool:
@@ -130,7 +130,7 @@ class SpanBuilder:
 
     def evaluate_layers(self, layers: Sequence[AggregateLayer], precedence: Sequence[Array]) -> list[Array]:
         """For each layer, the verdict on each exact cell. Cells are tried by falling precedence. Nothing is added."""
-        state, known = self.update_span(), self._collect_exact_aggregate_ids(self._layers)
+        state, known_aggregates = self.update_span(), self._collect_exact_aggregate_ids(self._layers)
         watch, verdicts = (
             self._choose_watched_persons(state.watch, layers),
             [np.zeros(layer.end, np.uint8) for layer in layers],
@@ -138,39 +138,46 @@ class SpanBuilder:
         while True:
             if watch is not state.watch:
                 state = self._cache_state(
-                    self._exclude_exposed_persons(self._add_pending_layers(_SpanState(EMPTY, watch, 0)))
+                    self._exclude_exposed_persons(self._add_pending_layers(_SpanState(EMPTY_SPAN, watch, 0)))
                 )
             watched = self._build_watched_mask(state.watch)[self._context.owners]
-            news = [self._build_new_vectors(layer, watched, state.span.left, known) for layer in layers]
-            if not any(len(cells) for cells, _ in news):
+            new_vectors = [
+                self._build_new_vectors(layer, watched, state.span.left, known_aggregates) for layer in layers
+            ]
+            if not any(len(cells) for cells, _ in new_vectors):
                 return verdicts
-            growth = self._create_extension(state.span, [vectors for _, vectors in news])
-            if not _needs_sample(state.watch, growth):
+            extension = self._create_extension(state.span, [vectors for _, vectors in new_vectors])
+            if not _needs_sample(state.watch, extension):
                 break
             watch = self._sample_persons(state.watch, layers)
-        ranks = np.concatenate([ranks[cells] for ranks, (cells, _) in zip(precedence, news, strict=True)])
-        by_figure = growth.add_aggregates(np.argsort(-ranks, kind="stable"))
-        for of_layer, (cells, _) in zip(verdicts, news, strict=True):
-            of_layer[cells], by_figure = by_figure[: len(cells)], by_figure[len(cells) :]
+        ranks = np.concatenate(
+            [ranks[cells] for ranks, (cells, _) in zip(precedence, new_vectors, strict=True)]
+        )
+        aggregate_verdicts = extension.add_aggregates(np.argsort(-ranks, kind="stable"))
+        for layer_verdicts, (cells, _) in zip(verdicts, new_vectors, strict=True):
+            layer_verdicts[cells], aggregate_verdicts = (
+                aggregate_verdicts[: len(cells)],
+                aggregate_verdicts[len(cells) :],
+            )
         if not self._is_fresh:
             passed = (
-                self._list_aggregate_ids(layer, layer.exact & (of_layer == 0))
-                for layer, of_layer in zip(layers, verdicts, strict=True)
+                self._list_aggregate_ids(layer, layer.exact & (layer_verdicts == 0))
+                for layer, layer_verdicts in zip(layers, verdicts, strict=True)
             )
-            self._store.drafted_spans[self._name] = DraftedSpan(
-                state._replace(span=growth.to_span()), known.union(*passed)
+            self._store.drafted_spans[self._cache_key] = DraftedSpan(
+                state._replace(span=extension.to_span()), known_aggregates.union(*passed)
             )
         return verdicts
 
     def update_span(self) -> _SpanState:
         """The span of all layers that have left. It passes the test."""
         state, drafted = (
-            self._load_cached_state() or _SpanState(EMPTY, _WatchedPersons(), 0),
-            self._store.drafted_spans.get(self._name),
+            self._load_cached_state() or _SpanState(EMPTY_SPAN, _WatchedPersons(), 0),
+            self._store.drafted_spans.get(self._cache_key),
         )
         if state.layers == len(self._layers):
             return state
-        if drafted is not None and drafted.figures == self._collect_exact_aggregate_ids(self._layers):
+        if drafted is not None and drafted.aggregates == self._collect_exact_aggregate_ids(self._layers):
             return self._cache_state(drafted.state._replace(layers=len(self._layers)))
         return self._cache_state(self._exclude_exposed_persons(self._add_pending_layers(state)))
 
@@ -178,34 +185,42 @@ class SpanBuilder:
         return [(layer.planes, layer.amounts, cell) for cell in np.flatnonzero(is_chosen).tolist()]
 
     def _collect_exact_aggregate_ids(self, layers: Sequence[AggregateLayer]) -> set[_AggregateId]:
-        return {figure for layer in layers for figure in self._list_aggregate_ids(layer, layer.exact)}
+        return {aggregate for layer in layers for aggregate in self._list_aggregate_ids(layer, layer.exact)}
 
     def _create_extension(self, span: Span, vectors: Sequence[AggregateVectors]) -> SpanExtension:
-        return SpanExtension(span, vectors, self._context.owners, self._context.least)
+        return SpanExtension(span, vectors, self._context.owners, self._context.min_group_size)
 
     def _add_pending_layers(self, state: _SpanState) -> _SpanState:
         span, watched = state.span, self._build_watched_mask(state.watch)[self._context.owners]
-        known, has_failed = self._collect_exact_aggregate_ids(self._layers[: state.layers]), state.has_failed
+        known_aggregates, has_failed = (
+            self._collect_exact_aggregate_ids(self._layers[: state.layers]),
+            state.has_failed,
+        )
         for layer in self._layers[state.layers :]:
-            cells, vectors = self._build_new_vectors(layer, watched, span.left, known)
-            known.update(self._list_aggregate_ids(layer, layer.exact))
+            cells, vectors = self._build_new_vectors(layer, watched, span.left, known_aggregates)
+            known_aggregates.update(self._list_aggregate_ids(layer, layer.exact))
             if not len(cells):
                 continue
-            growth = self._create_extension(span, [vectors])
-            if _needs_sample(state.watch, growth):
-                return self._add_pending_layers(_SpanState(EMPTY, self._sample_persons(state.watch, []), 0))
-            has_failed |= bool(growth.add_aggregates(np.arange(len(cells)), has_left=True).any())
-            span = growth.to_span()
-        return _SpanState(span, state.watch, len(self._layers), has_failed or len(state.watch.aside) > 0)
+            extension = self._create_extension(span, [vectors])
+            if _needs_sample(state.watch, extension):
+                return self._add_pending_layers(
+                    _SpanState(EMPTY_SPAN, self._sample_persons(state.watch, []), 0)
+                )
+            has_failed |= bool(extension.add_aggregates(np.arange(len(cells)), is_released=True).any())
+            span = extension.to_span()
+        return _SpanState(span, state.watch, len(self._layers), has_failed or len(state.watch.excluded) > 0)
 
     def _exclude_exposed_persons(self, state: _SpanState) -> _SpanState:
         """Set persons aside until the test passes: for a memory of Comity 0.4, an officer's leave, or a larger k."""
-        while len(state.span.prints) < FIGURES_MAX:
-            exposed, aside = self._create_extension(state.span, []).find_exposed_persons(), state.watch.aside
+        while len(state.span.prints) < SPAN_AGGREGATES_MAX:
+            exposed, excluded = (
+                self._create_extension(state.span, []).find_exposed_persons(),
+                state.watch.excluded,
+            )
             if not len(exposed):
                 break
-            watch = replace(state.watch, aside=np.append(aside, exposed[: 1 + len(aside) // 4]))
-            state = self._add_pending_layers(_SpanState(EMPTY, watch, 0))
+            watch = replace(state.watch, excluded=np.append(excluded, exposed[: 1 + len(excluded) // 4]))
+            state = self._add_pending_layers(_SpanState(EMPTY_SPAN, watch, 0))
         return state
 
     # The sample
@@ -218,36 +233,36 @@ class SpanBuilder:
             if math.prod(layer.end for layer in layers) <= ATOMS_MAX:
                 return watch
             signature = np.zeros(len(self._context.owners), np.uint64)
-            for place, layer in enumerate(layers):
-                signature += hash_splitmix64(np.arange(layer.end) + (place << 32)).take(
+            for index, layer in enumerate(layers):
+                signature += hash_splitmix64(np.arange(layer.end) + (index << 32)).take(
                     self._read_cell_labels(layer)
                 )
             return watch if len(pd.unique(signature)) <= ATOMS_MAX else self._sample_persons(watch, layers)
         if len(watch.added) > ATOMS_MAX:
             return watch
-        watched = self._build_watched_mask(replace(watch, aside=_WatchedPersons().aside))
+        watched = self._build_watched_mask(replace(watch, excluded=_WatchedPersons().excluded))
         for layer in layers:
             cells, persons = self._list_persons_in_small_cells(layer, watch.share)
             # Each change builds the span again, so a quarter of the wanted persons is enough.
-            needed = np.minimum(np.bincount(cells, minlength=layer.end), self._wanted // 4)
+            needed = np.minimum(np.bincount(cells, minlength=layer.end), self._target_sample_size // 4)
             if (np.bincount(cells[watched[persons]], minlength=layer.end) < needed).any():
                 return self._sample_persons(watch, layers)
         return watch
 
     def _sample_persons(self, watch: _WatchedPersons, layers: Sequence[AggregateLayer]) -> _WatchedPersons:
         share = min(watch.share, ATOMS_MAX / len(self._context.owners), 0.5)
-        lots, added = self._compute_sampling_keys(), [watch.added]
+        sampling_keys, added = self._compute_sampling_keys(), [watch.added]
         for layer in layers if watch.share < 1 else (*self._layers, *layers):
             cells, persons = self._list_persons_in_small_cells(layer, share)
-            order = np.lexsort((lots[persons], cells))
-            added.append(persons[order][concatenate_ranges(np.bincount(cells)) < self._wanted])
+            order = np.lexsort((sampling_keys[persons], cells))
+            added.append(persons[order][concatenate_ranges(np.bincount(cells)) < self._target_sample_size])
         persons = np.unique(np.concatenate(added))
-        persons = persons[lots[persons] >= share]
-        return replace(watch, share=share, added=persons[np.argsort(lots[persons])][: ATOMS_MAX + 1])
+        persons = persons[sampling_keys[persons] >= share]
+        return replace(watch, share=share, added=persons[np.argsort(sampling_keys[persons])][: ATOMS_MAX + 1])
 
     def _list_persons_in_small_cells(self, layer: AggregateLayer, share: float) -> tuple[Array, Array]:
         return self._list_cell_person_pairs(
-            layer, layer.exact & (layer.sizes * share < _ROWS_OF_PERSON * self._wanted)
+            layer, layer.exact & (layer.sizes * share < _ROWS_PER_PERSON * self._target_sample_size)
         )
 
     def _compute_sampling_keys(self) -> Array:
@@ -262,7 +277,7 @@ class SpanBuilder:
             else np.ones(len(self._context.owners) + 1, bool)
         )
         watched[watch.added] = True
-        watched[watch.aside] = False
+        watched[watch.excluded] = False
         return watched
 
     # Vectors
@@ -288,37 +303,43 @@ class SpanBuilder:
         return self._secrets[amounts]
 
     def _build_new_vectors(
-        self, layer: AggregateLayer, watched: Array, left: Array, known: set[_AggregateId]
+        self,
+        layer: AggregateLayer,
+        watched: Array,
+        released_fingerprints: Array,
+        known_aggregates: set[_AggregateId],
     ) -> tuple[Array, AggregateVectors]:
         """The exact cells of a layer that have not left before, and their vectors on the watched row numbers.
 
         `known` only saves time.
         """
-        if known.issuperset(self._list_aggregate_ids(layer, layer.exact)):
-            nothing = np.zeros(0, np.int64)
-            return nothing, AggregateVectors(nothing, nothing, nothing)
+        if known_aggregates.issuperset(self._list_aggregate_ids(layer, layer.exact)):
+            empty = np.zeros(0, np.int64)
+            return empty, AggregateVectors(empty, empty, empty)
         coordinates, real, imaginary = self._compute_coordinates(layer.amounts or self._amounts)
         if self._kind.unit == "persons":
             cells, persons = self._list_cell_person_pairs(layer, layer.exact)
             rows = persons - 1
         else:
             cells, rows = self._read_cell_labels(layer).astype(np.intp), slice(None)
-        prints = np.bincount(cells, real[rows], layer.end) + 1j * np.bincount(
+        fingerprints = np.bincount(cells, real[rows], layer.end) + 1j * np.bincount(
             cells, imaginary[rows], layer.end
         )
-        is_new = layer.exact & ~np.isin(prints, left)
+        is_new = layer.exact & ~np.isin(fingerprints, released_fingerprints)
         is_pair = is_new.take(cells) & watched[rows]
-        figure = (np.cumsum(is_new) - 1).astype(np.int32).take(cells[is_pair])
-        return np.flatnonzero(is_new), AggregateVectors(figure, coordinates[rows][is_pair], prints[is_new])
+        aggregate = (np.cumsum(is_new) - 1).astype(np.int32).take(cells[is_pair])
+        return np.flatnonzero(is_new), AggregateVectors(
+            aggregate, coordinates[rows][is_pair], fingerprints[is_new]
+        )
 
     # The cache
 
     def _load_cached_state(self) -> _SpanState | None:
-        arrays = {} if self._is_fresh else self._store.load_cached_span(self._name)
+        arrays = {} if self._is_fresh else self._store.load_cached_span(self._cache_key)
         if not arrays:
             return None
-        layers, rows, owners_crc = arrays["basis"].tolist()
-        if zlib.crc32(self._context.owners[:rows]) != owners_crc:
+        layers, rows, row_persons_crc = arrays["basis"].tolist()
+        if zlib.crc32(self._context.owners[:rows]) != row_persons_crc:
             return None
         watch = _WatchedPersons(float(arrays["share"][0]), arrays["added"], arrays["aside"])
         has_failed = bool(np.any(arrays.get("failed", False)))
@@ -326,14 +347,14 @@ class SpanBuilder:
 
     def _cache_state(self, state: _SpanState) -> _SpanState:
         if not self._is_fresh:
-            owners, watch = self._context.owners, state.watch
-            basis = np.array([state.layers, len(owners), zlib.crc32(owners)])
+            row_persons, watch = self._context.owners, state.watch
+            basis = np.array([state.layers, len(row_persons), zlib.crc32(row_persons)])
             arrays = {
                 "basis": basis,
                 "share": np.array([watch.share]),
                 "added": watch.added,
-                "aside": watch.aside,
+                "aside": watch.excluded,
                 "failed": np.array([state.has_failed]),
             }
-            self._store.cache_span(self._name, state.span._asdict() | arrays)
+            self._store.cache_span(self._cache_key, state.span._asdict() | arrays)
         return state

@@ -14,17 +14,17 @@ from comity.steps.pooling.isolation import IsolationCheck
 from comity.steps.pooling.layers import Array, hash_splitmix64, np
 from comity.steps.tables.pandas_types import pd
 
-FIGURES_MAX: Final = 3_000
+SPAN_AGGREGATES_MAX: Final = 3_000
 """Independent figures in one span. Its factor then takes 72 MB."""
-NEW_FIGURES_MAX: Final = 1_000
+NEW_AGGREGATES_MAX: Final = 1_000
 """Independent figures that one answer adds to a span. So no single question fills it."""
 _BATCH: Final = 64
 _BLOCK: Final = 65_536
-_ZERO: Final = 1e-10
+_ZERO_TOLERANCE: Final = 1e-10
 """A smaller squared remainder is an error of rounding."""
-_DOUBTFUL: Final = 1e-4
+_SQUARED_RESIDUAL_MIN: Final = 1e-4
 """A figure with a smaller squared remainder is refused, unless it is derivable. It would make the factor imprecise."""
-_SAME_PRINT: Final = 1e-6
+_FINGERPRINT_TOLERANCE: Final = 1e-6
 
 
 class IsolationVerdict(IntEnum):
@@ -40,9 +40,9 @@ class AggregateVectors(NamedTuple):
     number for each coordinate, watched or not.
     """
 
-    figure: Array
+    aggregate: Array
     coordinate: Array
-    prints: Array
+    fingerprints: Array
 
 
 class Span(NamedTuple):
@@ -65,7 +65,7 @@ class Span(NamedTuple):
     left: Array
 
 
-EMPTY: Final = Span(
+EMPTY_SPAN: Final = Span(
     np.zeros(0, np.int64),
     np.zeros(0, np.uint8),
     np.zeros((0, 0), np.uint8),
@@ -80,16 +80,18 @@ class SpanExtension:
     """A span whose atoms are split by some further figures. The figures are numbered through all of their layers."""
 
     def __init__(self, span: Span, layers: Sequence[AggregateVectors], owners: Array, least: int) -> None:
-        self._span, self._owners, self._least = span, owners, least
-        self._coordinates, places = _index_coordinates(span.coordinates, layers, len(owners))
+        self._span, self._row_persons, self._min_group_size = span, owners, least
+        self._coordinates, indexes = _index_coordinates(span.coordinates, layers, len(owners))
         # A coordinate that no earlier figure has gets the atom after the last one.
         earlier = np.full(len(self._coordinates), len(span.diagonal))
         earlier[: len(span.atom)] = span.atom
-        firsts = np.cumsum([0, *(len(layer.prints) for layer in layers)])
+        offsets = np.cumsum([0, *(len(layer.fingerprints) for layer in layers)])
         signature = hash_splitmix64(np.arange(len(span.diagonal) + 1))[earlier]
-        for layer, first, place in zip(layers, firsts, places, strict=False):
+        for layer, offset, index in zip(layers, offsets, indexes, strict=False):
             np.add.at(
-                signature, place, hash_splitmix64(-1 - first - np.arange(len(layer.prints)))[layer.figure]
+                signature,
+                index,
+                hash_splitmix64(-1 - offset - np.arange(len(layer.fingerprints)))[layer.aggregate],
             )
         self._atom, distinct = pd.factorize(signature, size_hint=2 * len(span.diagonal))
         self.atoms = len(distinct)
@@ -98,21 +100,23 @@ class SpanExtension:
         is_example = np.zeros(len(self._atom), bool)
         is_example[examples] = True
         self._new_members: list[tuple[Array, Array]] = []
-        for layer, first, place in zip(layers, firsts, places, strict=False):
-            pairs = np.flatnonzero(is_example[place])
-            self._new_members.append((first + layer.figure[pairs], self._atom[place[pairs]]))
-        self._new_prints = np.concatenate([np.zeros(0, complex), *(layer.prints for layer in layers)])
+        for layer, offset, index in zip(layers, offsets, indexes, strict=False):
+            pairs = np.flatnonzero(is_example[index])
+            self._new_members.append((offset + layer.aggregate[pairs], self._atom[index[pairs]]))
+        self._new_fingerprints = np.concatenate(
+            [np.zeros(0, complex), *(layer.fingerprints for layer in layers)]
+        )
         self._parent = self._merged = earlier[examples]
         self._sizes = np.bincount(self._atom)
         self._diagonal = np.append(span.diagonal, 0)[self._parent]
-        self._rank, self._left = len(span.prints), [span.left]
-        self._room = min(FIGURES_MAX, self._rank + len(self._new_prints)) + 1
-        self._factor = np.pad(span.factor, (0, self._room - self._rank))
-        self._prints = np.pad(span.prints, (0, self._room - self._rank))
+        self._rank, self._released_fingerprints = len(span.prints), [span.left]
+        self._capacity = min(SPAN_AGGREGATES_MAX, self._rank + len(self._new_fingerprints)) + 1
+        self._factor = np.pad(span.factor, (0, self._capacity - self._rank))
+        self._fingerprints = np.pad(span.prints, (0, self._capacity - self._rank))
 
     @cached_property
     def _members(self) -> Array:
-        members, earlier = np.zeros((self._room, self.atoms), np.uint8), self._span.members
+        members, earlier = np.zeros((self._capacity, self.atoms), np.uint8), self._span.members
         for rows in _iter_slices(len(earlier)):
             members[rows] = np.unpackbits(earlier[rows], 1, len(self._span.diagonal) + 1).take(
                 self._parent, 1
@@ -121,83 +125,95 @@ class SpanExtension:
 
     @cached_property
     def _isolation(self) -> IsolationCheck:
-        return IsolationCheck(self._atom, self._owners[self._coordinates >> 32], self.atoms, self._least)
+        return IsolationCheck(
+            self._atom, self._row_persons[self._coordinates >> 32], self.atoms, self._min_group_size
+        )
 
-    def add_aggregates(self, order: Array, *, has_left: bool = False) -> Array:
+    def add_aggregates(self, order: Array, *, is_released: bool = False) -> Array:
         """Add each figure in turn, if it passes. Returns the verdicts by figure. One that `has_left` is not tested."""
-        verdicts = np.zeros(len(self._new_prints), np.uint8)
-        rank_max = FIGURES_MAX if has_left else min(FIGURES_MAX, self._rank + NEW_FIGURES_MAX)
+        verdicts = np.zeros(len(self._new_fingerprints), np.uint8)
+        rank_max = (
+            SPAN_AGGREGATES_MAX if is_released else min(SPAN_AGGREGATES_MAX, self._rank + NEW_AGGREGATES_MAX)
+        )
         for batch in (order[rows] for rows in _iter_slices(len(order))):
             vectors = self._build_dense_vectors(batch)
-            remainders, weights = self._compute_residuals(vectors)
+            residuals, weights = self._compute_residuals(vectors)
             added: list[int] = []
-            for place, figure in enumerate(batch):
+            for index, aggregate in enumerate(batch):
                 for _ in range(2 if added else 0):
-                    parts = remainders[added] @ (remainders[place] * self._sizes)
-                    remainders[place] -= parts @ remainders[added]
-                    weights[place] -= parts @ weights[added]
-                square = remainders[place] ** 2 @ self._sizes
-                if square < _ZERO:
+                    parts = residuals[added] @ (residuals[index] * self._sizes)
+                    residuals[index] -= parts @ residuals[added]
+                    weights[index] -= parts @ weights[added]
+                square = residuals[index] ** 2 @ self._sizes
+                if square < _ZERO_TOLERANCE:
                     # It is derivable on the watched coordinates. On the others it may not be.
-                    lacking = self._new_prints[figure] + weights[place] @ self._prints
-                    verdicts[figure] = (
-                        IsolationVerdict.PASSES if abs(lacking) < _SAME_PRINT else IsolationVerdict.ISOLATES
+                    fingerprint_error = (
+                        self._new_fingerprints[aggregate] + weights[index] @ self._fingerprints
+                    )
+                    verdicts[aggregate] = (
+                        IsolationVerdict.PASSES
+                        if abs(fingerprint_error) < _FINGERPRINT_TOLERANCE
+                        else IsolationVerdict.ISOLATES
                     )
                 elif self._rank >= rank_max:
-                    verdicts[figure] = IsolationVerdict.FULL
-                elif square < _DOUBTFUL and not has_left:
-                    verdicts[figure] = IsolationVerdict.ISOLATES
+                    verdicts[aggregate] = IsolationVerdict.FULL
+                elif square < _SQUARED_RESIDUAL_MIN and not is_released:
+                    verdicts[aggregate] = IsolationVerdict.ISOLATES
                 else:
-                    weights[place, self._rank] = 1
-                    remainders[place] /= square**0.5
-                    weights[place] /= square**0.5
+                    weights[index, self._rank] = 1
+                    residuals[index] /= square**0.5
+                    weights[index] /= square**0.5
                     if self._try_extend_basis(
-                        vectors[place], remainders[place], weights[place], has_left=has_left
+                        vectors[index], residuals[index], weights[index], is_released=is_released
                     ):
-                        self._prints[self._rank - 1] = self._new_prints[figure]
-                        added.append(place)
+                        self._fingerprints[self._rank - 1] = self._new_fingerprints[aggregate]
+                        added.append(index)
                     else:
-                        verdicts[figure] = IsolationVerdict.ISOLATES
-        self._left.append(
-            self._new_prints if has_left else self._new_prints[verdicts == IsolationVerdict.PASSES]
+                        verdicts[aggregate] = IsolationVerdict.ISOLATES
+        self._released_fingerprints.append(
+            self._new_fingerprints
+            if is_released
+            else self._new_fingerprints[verdicts == IsolationVerdict.PASSES]
         )
         return verdicts
 
-    def _build_dense_vectors(self, figures: Array) -> Array:
-        places = np.full(len(self._new_prints), -1)
-        places[figures] = np.arange(len(figures))
-        vectors = np.zeros((len(figures), self.atoms), np.uint8)
-        for figure, atom in self._new_members:
-            is_chosen = places[figure] >= 0
-            vectors[places[figure[is_chosen]], atom[is_chosen]] = 1
+    def _build_dense_vectors(self, aggregates: Array) -> Array:
+        indexes = np.full(len(self._new_fingerprints), -1)
+        indexes[aggregates] = np.arange(len(aggregates))
+        vectors = np.zeros((len(aggregates), self.atoms), np.uint8)
+        for aggregate, atom in self._new_members:
+            is_chosen = indexes[aggregate] >= 0
+            vectors[indexes[aggregate[is_chosen]], atom[is_chosen]] = 1
         return vectors
 
     def _compute_residuals(self, vectors: Array) -> tuple[Array, Array]:
         """The part of each vector that is orthogonal to the span, and the weights of the basis that it has added."""
-        rank, remainders = self._rank, vectors.astype(float)
-        factor, weights = self._factor[:rank, :rank], np.zeros((len(vectors), self._room))
+        rank, residuals = self._rank, vectors.astype(float)
+        factor, weights = self._factor[:rank, :rank], np.zeros((len(vectors), self._capacity))
         # The second round removes the errors of the first.
         for _ in range(2 if rank else 0):
-            weighted = remainders * self._sizes
+            weighted = residuals * self._sizes
             overlaps = np.zeros((len(vectors), rank))
             for columns, members in self._iter_basis_blocks():
                 overlaps += weighted[:, columns] @ members.T
             parts = overlaps @ factor.T @ factor
             weights[:, :rank] -= parts
             for columns, members in self._iter_basis_blocks():
-                remainders[:, columns] -= parts @ members
-        return remainders, weights
+                residuals[:, columns] -= parts @ members
+        return residuals, weights
 
     def _iter_basis_blocks(self) -> Iterator[tuple[slice, Array]]:
         """The basis on some atoms at a time, so that it stays in the processor's cache."""
         for columns in _iter_slices(self.atoms, max(_BATCH, _BLOCK // self._rank)):
             yield columns, self._members[: self._rank, columns].astype(float)
 
-    def _try_extend_basis(self, vector: Array, direction: Array, weights: Array, *, has_left: bool) -> bool:
+    def _try_extend_basis(
+        self, vector: Array, direction: Array, weights: Array, *, is_released: bool
+    ) -> bool:
         rank = self._rank + 1
         self._members[rank - 1], self._factor[rank - 1] = vector, weights
         merged, diagonal = pd.factorize(2 * self._merged + vector)[0], self._diagonal + direction**2
-        passes = has_left or self._isolation.is_safe(
+        passes = is_released or self._isolation.is_safe(
             merged, diagonal, partial(self._compute_projection, rank)
         )
         if passes:
@@ -226,8 +242,8 @@ class SpanExtension:
             np.packbits(self._members[:rank].take(examples, 1), 1),
             self._factor[:rank, :rank].copy(),
             self._diagonal[examples],
-            self._prints[:rank],
-            np.unique(np.concatenate(self._left)),
+            self._fingerprints[:rank],
+            np.unique(np.concatenate(self._released_fingerprints)),
         )
 
 
@@ -236,24 +252,30 @@ def _iter_slices(length: int, size: int = _BATCH) -> Iterator[slice]:
 
 
 def _index_coordinates(
-    known: Array, layers: Sequence[AggregateVectors], rows: int
+    known_coordinates: Array, layers: Sequence[AggregateVectors], rows: int
 ) -> tuple[Array, list[Array]]:
     """The known coordinates and the new ones, and the places of each layer's coordinates among them."""
     latest = np.full(rows, -1)
-    latest[known >> 32] = np.arange(len(known))
-    places: list[Array] = []
+    latest[known_coordinates >> 32] = np.arange(len(known_coordinates))
+    indexes: list[Array] = []
     for layer in layers:
-        place = latest[layer.coordinate >> 32]
-        others = np.flatnonzero(known[place] != layer.coordinate) if len(known) else np.arange(len(place))
+        index = latest[layer.coordinate >> 32]
+        others = (
+            np.flatnonzero(known_coordinates[index] != layer.coordinate)
+            if len(known_coordinates)
+            else np.arange(len(index))
+        )
         if len(others):
-            place[others], known = _find_or_add_coordinates(known, layer.coordinate[others])
-            latest[layer.coordinate[others] >> 32] = place[others]
-        places.append(place)
-    return known, places
+            index[others], known_coordinates = _find_or_add_coordinates(
+                known_coordinates, layer.coordinate[others]
+            )
+            latest[layer.coordinate[others] >> 32] = index[others]
+        indexes.append(index)
+    return known_coordinates, indexes
 
 
-def _find_or_add_coordinates(known: Array, coordinates: Array) -> tuple[Array, Array]:
-    if not len(known) and (coordinates[1:] > coordinates[:-1]).all():
+def _find_or_add_coordinates(known_coordinates: Array, coordinates: Array) -> tuple[Array, Array]:
+    if not len(known_coordinates) and (coordinates[1:] > coordinates[:-1]).all():
         return np.arange(len(coordinates)), coordinates
-    places, distinct = pd.factorize(np.concatenate([known, coordinates]))
-    return places[len(known) :], distinct
+    indexes, distinct = pd.factorize(np.concatenate([known_coordinates, coordinates]))
+    return indexes[len(known_coordinates) :], distinct

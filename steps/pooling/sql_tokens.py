@@ -19,29 +19,31 @@ NESTING_MAX: Final = 12
 """Brackets and CASE within each other. The parser needs some thirty frames of the stack for each."""
 NEGATIONS_MAX: Final = 64
 """The parser recurses for each NOT."""
-CALL: Final = "call_"
+CALL_PREFIX: Final = "call_"
 """The prefix that hides a function's name from sqlglot."""
-EXAMPLE: Final = "SELECT ward, count(*) FROM visits GROUP BY ALL"
-ONE_TABLE: Final = "Use a single SELECT on a single table. Sites must join their tables before offering them."
-DESCRIPTION: Final = "DESCRIBE SELECT age, ward FROM visits GROUP BY sex"
-SHARE: Final = (
+EXAMPLE_QUERY: Final = "SELECT ward, count(*) FROM visits GROUP BY ALL"
+ONE_TABLE_HINT: Final = (
+    "Use a single SELECT on a single table. Sites must join their tables before offering them."
+)
+DESCRIBE_EXAMPLE: Final = "DESCRIBE SELECT age, ward FROM visits GROUP BY sex"
+PROPORTION_HINT: Final = (
     "To compute a proportion, use count(*) / sum(count(*)) OVER (), optionally with a partition such as"
     " OVER (PARTITION BY sex)."
 )
-TOO_DEEP: Final = "The query is too long or too deeply nested. Split it into several queries."
+TOO_COMPLEX_MESSAGE: Final = "The query is too long or too deeply nested. Split it into several queries."
 
 _CLAUSE: Final = re.compile("SELECT|FROM|WHERE|GROUP BY|HAVING|ORDER BY|LIMIT|OFFSET")
-_KEPT: Final = re.compile(
+_ALLOWED_TOKEN: Final = re.compile(
     r"ALL|AND|AS|ASC|BETWEEN|CASE|DESC|DISTINCT|ELSE|END|FALSE|IN|IS|ISNULL|LIKE|NOT|NOTNULL|NULL|OR|THEN|TRUE|WHEN"
     r"|PARTITION BY|[-+*/(),.<>=]|//|::|\|\||[<>!=]=|<>"
 )
-_PAIR: Final = re.compile(r"NULLS (FIRST|LAST)|WITHIN GROUP|(CAST|EXTRACT|OVER) \(|DATE '")
+_ALLOWED_TOKEN_PAIR: Final = re.compile(r"NULLS (FIRST|LAST)|WITHIN GROUP|(CAST|EXTRACT|OVER) \(|DATE '")
 _TYPE: Final = re.compile(
     "(BIG|SMALL)?INT|INTEGER|DOUBLE( PRECISION)?|FLOAT|REAL|DECIMAL|NUMERIC|VARCHAR|TEXT|DATE|BOOL(EAN)?"
 )
-_INSTEAD: Final = {
-    **dict.fromkeys(("JOIN", "UNION", "INTERSECT", "EXCEPT", "WITH", ";"), ONE_TABLE),
-    **dict.fromkeys(("QUALIFY", "WINDOW"), SHARE),
+_UNSUPPORTED_TOKEN_HINTS: Final = {
+    **dict.fromkeys(("JOIN", "UNION", "INTERSECT", "EXCEPT", "WITH", ";"), ONE_TABLE_HINT),
+    **dict.fromkeys(("QUALIFY", "WINDOW"), PROPORTION_HINT),
     **dict.fromkeys(("ROLLUP (", "CUBE (", "GROUPING SETS"), "To compute totals, use sum(count(*)) OVER ()."),
     **dict.fromkeys(
         ("INTERVAL '", "INTERVAL 0", "CURRENT_DATE", "TIMESTAMP '"),
@@ -58,77 +60,80 @@ _CONSTANTS: Final = {TokenType.STRING: "'", TokenType.NUMBER: "0", TokenType.IDE
 
 def sanitize_tokens(sql: str, tokens: Sequence[Token]) -> list[Token]:
     """The tokens for the parser, without comments and last semicolons. Raises: QuestionError."""
-    words = [
+    token_texts = [
         _CONSTANTS.get(token.token_type) or " ".join(sql[token.start : token.end + 1].upper().split())
         for token in tokens
     ]
-    while words[-1:] == [";"]:
-        words.pop()
-    if words[:1] != ["SELECT"]:
+    while token_texts[-1:] == [";"]:
+        token_texts.pop()
+    if token_texts[:1] != ["SELECT"]:
         raise PooledQueryError(
-            f"A pooled query must be a single SELECT, such as: {EXAMPLE}. To request a Table 1, use:"
-            f" {DESCRIPTION}"
+            f"A pooled query must be a single SELECT, such as: {EXAMPLE_QUERY}. To request a Table 1, use:"
+            f" {DESCRIBE_EXAMPLE}"
         )
-    padded = ["", "", *words, "", "", "", "", ""]
-    plain = [
+    padded = ["", "", *token_texts, "", "", "", "", ""]
+    sanitized = [
         Token(
-            *_sanitize_token(token, padded[place : place + 8]), token.line, token.col, token.start, token.end
+            *_sanitize_token(token, padded[index : index + 8]), token.line, token.col, token.start, token.end
         )
-        for place, token in enumerate(tokens[: len(words)])
+        for index, token in enumerate(tokens[: len(token_texts)])
     ]
-    _validate_nesting_and_clauses(words)
-    return plain
+    _validate_nesting_and_clauses(token_texts)
+    return sanitized
 
 
-def _sanitize_token(token: Token, around: Sequence[str]) -> tuple[TokenType, str]:
-    earlier, before, word, after = around[:4]
-    if instead := _INSTEAD.get(word) or _INSTEAD.get(f"{word} {after}"):
-        raise PooledQueryError(f"Pooled queries do not support {word}. {instead}")
-    is_type = before in ("AS", "::") and _TYPE.fullmatch(word)
+def _sanitize_token(token: Token, window: Sequence[str]) -> tuple[TokenType, str]:
+    earlier, before, current, after = window[:4]
+    if advice := _UNSUPPORTED_TOKEN_HINTS.get(current) or _UNSUPPORTED_TOKEN_HINTS.get(f"{current} {after}"):
+        raise PooledQueryError(f"Pooled queries do not support {current}. {advice}")
+    is_type = before in ("AS", "::") and _TYPE.fullmatch(current)
     reasons_to_keep = (
         token.token_type in _CONSTANTS and after != "(",
-        _CLAUSE.fullmatch(word) or _KEPT.fullmatch(word),
-        _PAIR.fullmatch(f"{before} {word}") or _PAIR.fullmatch(f"{word} {after}"),
-        is_type and re.match(r"(?!\()|\(0(,0)?\)", "".join(around[3:])),
+        _CLAUSE.fullmatch(current) or _ALLOWED_TOKEN.fullmatch(current),
+        _ALLOWED_TOKEN_PAIR.fullmatch(f"{before} {current}")
+        or _ALLOWED_TOKEN_PAIR.fullmatch(f"{current} {after}"),
+        is_type and re.match(r"(?!\()|\(0(,0)?\)", "".join(window[3:])),
     )
     if any(reasons_to_keep):
         return token.token_type, token.text
-    if not word.isidentifier():
+    if not current.isidentifier():
         raise PooledQueryError(
             f"Unsupported token {token.text!r:.40} on line {token.line}. Correct or remove it."
         )
     if after == "(":
-        return TokenType.VAR, CALL + token.text
+        return TokenType.VAR, CALL_PREFIX + token.text
     return TokenType.STRING if (earlier, before) == ("EXTRACT", "(") else TokenType.IDENTIFIER, token.text
 
 
-def _validate_nesting_and_clauses(words: Sequence[str]) -> None:
-    opened, clauses = list[str](), Counter[str]()
-    for before, word, after in zip(["", *words], words, [*words[1:], ""], strict=False):
-        if word in ("(", "CASE"):
-            opened.append(before if word == "(" else word)
-        elif word == ("END" if opened[-1:] == ["CASE"] else ")"):
-            del opened[-1:]
-        if len(opened) > NESTING_MAX:
-            raise PooledQueryError(TOO_DEEP)
-        if {before, word, after} <= {"+", "-"}:
-            raise PooledQueryError(TOO_DEEP)
-        if (before, word) == ("DISTINCT", "FROM"):
+def _validate_nesting_and_clauses(token_texts: Sequence[str]) -> None:
+    open_scopes, clauses = list[str](), Counter[str]()
+    for before, current, after in zip(["", *token_texts], token_texts, [*token_texts[1:], ""], strict=False):
+        if current in ("(", "CASE"):
+            open_scopes.append(before if current == "(" else current)
+        elif current == ("END" if open_scopes[-1:] == ["CASE"] else ")"):
+            del open_scopes[-1:]
+        if len(open_scopes) > NESTING_MAX:
+            raise PooledQueryError(TOO_COMPLEX_MESSAGE)
+        if {before, current, after} <= {"+", "-"}:
+            raise PooledQueryError(TOO_COMPLEX_MESSAGE)
+        if (before, current) == ("DISTINCT", "FROM"):
             raise PooledQueryError(
                 "Pooled queries do not support DISTINCT FROM. Use x <> 1 OR x IS NULL instead."
             )
-        if (*opened[-1:], word) in (("EXTRACT", "FROM"), ("GROUP", "ORDER BY")):
+        if (*open_scopes[-1:], current) in (("EXTRACT", "FROM"), ("GROUP", "ORDER BY")):
             continue
-        if (*opened[-1:], word) == ("OVER", "ORDER BY"):
-            raise PooledQueryError(f"Pooled queries do not support running totals or ranks. {SHARE}")
-        if _CLAUSE.fullmatch(word):
-            clauses[word] += 1
-            if clauses[word] + len(opened) > 1:
+        if (*open_scopes[-1:], current) == ("OVER", "ORDER BY"):
+            raise PooledQueryError(
+                f"Pooled queries do not support running totals or ranks. {PROPORTION_HINT}"
+            )
+        if _CLAUSE.fullmatch(current):
+            clauses[current] += 1
+            if clauses[current] + len(open_scopes) > 1:
                 raise PooledQueryError(
-                    f"{word} appears more than once, or inside parentheses or a CASE expression. {ONE_TABLE}"
+                    f"{current} appears more than once, or inside parentheses or a CASE expression. {ONE_TABLE_HINT}"
                 )
-    if words.count("NOT") > NEGATIONS_MAX:
-        raise PooledQueryError(TOO_DEEP)
+    if token_texts.count("NOT") > NEGATIONS_MAX:
+        raise PooledQueryError(TOO_COMPLEX_MESSAGE)
 
 
 def extract_select_items(sql: str, tokens: Sequence[Token]) -> list[str]:

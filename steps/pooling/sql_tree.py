@@ -12,19 +12,19 @@ from sqlglot.errors import ParseError, TokenError
 from sqlglot.tokens import Token, TokenType  # pyright: ignore[reportPrivateImportUsage]
 
 from comity.protocol.pooling.aggregates import PooledQueryError
-from comity.protocol.pooling.records import QUESTION_CHARS_MAX
+from comity.protocol.pooling.records import QUERY_CHARS_MAX
 from comity.steps.pooling.sql_tokens import (
-    CALL,
-    EXAMPLE,
-    ONE_TABLE,
-    TOO_DEEP,
+    CALL_PREFIX,
+    EXAMPLE_QUERY,
+    ONE_TABLE_HINT,
+    TOO_COMPLEX_MESSAGE,
     extract_select_items,
     sanitize_tokens,
 )
 
 DEPTH_MAX: Final = 40
 """Operators within each other. All walks of a tree recurse."""
-SIZE_MAX: Final = 3 * QUESTION_CHARS_MAX
+SIZE_MAX: Final = 3 * QUERY_CHARS_MAX
 """The nodes and characters of a tree. Aliases that name each other could double it again and again."""
 ITEMS_MAX: Final = 200
 """Items of one clause: a baseline table with five figures for each of forty measures."""
@@ -39,7 +39,7 @@ _BINARY: Final = COMPARISONS | {
     "Is": "IS",
     "Like": "LIKE",
 }
-_ARGUMENTS: Final = {
+_ALLOWED_ARGUMENTS: Final = {
     **dict.fromkeys((*_BINARY, "And", "Or", "Extract", "WithinGroup"), "this expression"),
     **dict.fromkeys(("Is", "Like"), "this expression negate"),
     **dict.fromkeys(("Div", "DPipe"), "this expression safe"),
@@ -65,8 +65,8 @@ _ARGUMENTS: Final = {
     "Window": "this partition_by over",
 }
 """The classes of sqlglot that a question may have, each with the arguments that may be set."""
-_INSTEAD: Final = {
-    "joins": ONE_TABLE,
+_UNSUPPORTED_CONSTRUCT_HINTS: Final = {
+    "joins": ONE_TABLE_HINT,
     "db": "Use the table name without a schema.",
     "distinct": "Use GROUP BY ALL with count(*) instead.",
     "Tuple": "List the keys without parentheses, and compare one key at a time.",
@@ -84,14 +84,14 @@ _SYNONYMS: Final = {
     "ceiling": "ceil",
 }
 NUMBER: Final = re.compile(r"-?[0-9]{1,18}(\.[0-9]{0,18})?([eE][-+]?[0-9]{1,2})?")
-_TESTS: Final = (*COMPARISONS, "Not", "Is", "In", "Like", "Between")
+_PREDICATES: Final = (*COMPARISONS, "Not", "Is", "In", "Like", "Between")
 _SPELLED_OUT: Final = {"ISNULL": ("IS", "NULL"), "NOTNULL": ("IS", "NOT", "NULL")}
-_UNCLEAR: Final = re.compile(
+_AMBIGUOUS_PRECEDENCE: Final = re.compile(
     r"\bIS (NOT )?(NULL|TRUE|FALSE) (PLUS|DASH|STAR|SLASH|DIV|DPIPE|DCOLON|N?EQ|[LG]TE?|NOT|LIKE|IN|BETWEEN|IS)\b"
     r"|\b(N?EQ|[LG]TE?) NOT\b"
 )
 """Kinds of tokens: an operator after an IS test, or before a NOT. sqlglot's releases group these differently."""
-_BRACKETS: Final = (
+_AMBIGUOUS_PRECEDENCE_MESSAGE: Final = (
     "The operator precedence is ambiguous. Put parentheses around any condition that is used as an operand"
     " of another operator."
 )
@@ -119,10 +119,10 @@ class SqlNode:
         _require_within_depth_limit(self.depth)
 
     def walk(self) -> Iterator[SqlNode]:
-        waiting: list[SqlNode] = [self]
-        while waiting:
-            yield (node := waiting.pop())
-            waiting += reversed(node.parts)
+        stack: list[SqlNode] = [self]
+        while stack:
+            yield (node := stack.pop())
+            stack += reversed(node.parts)
 
     def collect_texts(self, kind: str) -> list[str]:
         """The distinct texts of all nodes of one kind."""
@@ -131,12 +131,12 @@ class SqlNode:
 
 def _require_within_depth_limit(depth: int) -> None:
     if depth > DEPTH_MAX:
-        raise PooledQueryError(TOO_DEEP)
+        raise PooledQueryError(TOO_COMPLEX_MESSAGE)
 
 
 def require_within_size_limit(nodes: Iterable[SqlNode]) -> None:
     if sum(node.size for node in nodes) > SIZE_MAX:
-        raise PooledQueryError(TOO_DEEP)
+        raise PooledQueryError(TOO_COMPLEX_MESSAGE)
 
 
 NULL: Final = SqlNode("null", text="NULL")
@@ -148,7 +148,7 @@ ALL: Final = SqlNode("all")
 class SelectItem:
     node: SqlNode
     alias: str
-    written: str
+    source_text: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,64 +177,67 @@ def parse_select(sql: str) -> ParsedSelect:
     clauses = {name: clause for name, clause in tree.args.items() if clause}
     table: Any = clauses["from_"].this if "from_" in clauses else None
     if (_get_class_name(table), _get_class_name(getattr(table, "this", None))) != ("Table", "Identifier"):
-        raise PooledQueryError(f"The query does not specify a table. For example: {EXAMPLE}")
-    read = _TreeConverter(table.alias_or_name).convert_node
+        raise PooledQueryError(f"The query does not specify a table. For example: {EXAMPLE_QUERY}")
+    convert = _TreeConverter(table.alias_or_name).convert_node
     groups, order = (clauses[name].expressions if name in clauses else () for name in ("group", "order"))
     if max(len(texts), len(groups), len(order)) > ITEMS_MAX:
-        raise PooledQueryError(TOO_DEEP)
+        raise PooledQueryError(TOO_COMPLEX_MESSAGE)
     if len(texts) != len(tree.expressions):
         raise PooledQueryError(
-            f"The SELECT list contains an empty item. An example of a valid query is: {EXAMPLE}"
+            f"The SELECT list contains an empty item. An example of a valid query is: {EXAMPLE_QUERY}"
         )
-    where, having = (read(clauses[name].this) if name in clauses else TRUE for name in ("where", "having"))
+    where, having = (convert(clauses[name].this) if name in clauses else TRUE for name in ("where", "having"))
     limit, offset = (
-        _parse_limit_or_offset(read(clauses[name].expression)) if name in clauses else None
+        _parse_limit_or_offset(convert(clauses[name].expression)) if name in clauses else None
         for name in ("limit", "offset")
     )
     is_all = "group" in clauses and clauses["group"].args.get("all")
     selected = zip(tree.expressions, texts, strict=True)
-    items = [SelectItem(read(item.unalias()), item.alias, text) for item, text in selected]
-    group_keys = [*([ALL] if is_all else []), *map(read, groups)]
-    sort_keys = [(read(key.this), _format_sort_direction(key)) for key in order]
+    items = [SelectItem(convert(item.unalias()), item.alias, text) for item, text in selected]
+    group_keys = [*([ALL] if is_all else []), *map(convert, groups)]
+    sort_keys = [(convert(key.this), _format_sort_direction(key)) for key in order]
     return ParsedSelect(
         table.name, items, where, group_keys, having, sort_keys, limit, offset or 0, describes
     )
 
 
 def _parse_with_sqlglot(sql: str) -> tuple[Any, list[str], bool]:
-    if len(sql) > QUESTION_CHARS_MAX:
+    if len(sql) > QUERY_CHARS_MAX:
         raise PooledQueryError(
-            f"A pooled query can be at most {QUESTION_CHARS_MAX:,} characters long. Split it into several"
+            f"A pooled query can be at most {QUERY_CHARS_MAX:,} characters long. Split it into several"
             " queries."
         )
     if re.search("[\0\ud800-\udfff]", sql):
         raise PooledQueryError("The query contains invalid characters. Save it as UTF-8.")
     dialect = DuckDB()
     try:
-        written = dialect.tokenize(sql)
-        describes = [sql[token.start : token.end + 1].upper() for token in written[:1]] == ["DESCRIBE"]
-        tokens = sanitize_tokens(sql, written[1:] if describes else written)
-        spelled = [plain for token in tokens for plain in _expand_null_shorthand(token)]
-        if _UNCLEAR.search(" ".join(token.token_type.name for token in spelled)):
-            raise PooledQueryError(_BRACKETS)
-        return dialect.parser().parse(spelled, sql)[0], extract_select_items(sql, tokens), describes
+        raw_tokens = dialect.tokenize(sql)
+        describes = [sql[token.start : token.end + 1].upper() for token in raw_tokens[:1]] == ["DESCRIBE"]
+        tokens = sanitize_tokens(sql, raw_tokens[1:] if describes else raw_tokens)
+        expanded_tokens = [
+            expanded_token for token in tokens for expanded_token in _expand_null_shorthand(token)
+        ]
+        if _AMBIGUOUS_PRECEDENCE.search(" ".join(token.token_type.name for token in expanded_tokens)):
+            raise PooledQueryError(_AMBIGUOUS_PRECEDENCE_MESSAGE)
+        return dialect.parser().parse(expanded_tokens, sql)[0], extract_select_items(sql, tokens), describes
     except TokenError as exc:
         raise PooledQueryError("Cannot parse the SQL. Check for an unterminated quote or comment.") from exc
     except RecursionError as exc:
-        raise PooledQueryError(TOO_DEEP) from exc
+        raise PooledQueryError(TOO_COMPLEX_MESSAGE) from exc
     except (ParseError, AttributeError, LookupError, TypeError, ValueError) as exc:
         # sqlglot has no error of its own for some malformed texts.
         errors = exc.errors[:1] if isinstance(exc, ParseError) else []
-        place = "".join(f" near {error['highlight']!r:.40} on line {error['line']}" for error in errors)
+        location = "".join(f" near {error['highlight']!r:.40} on line {error['line']}" for error in errors)
         raise PooledQueryError(
-            f"Cannot parse the SQL{place}. An example of a valid query is: {EXAMPLE}"
+            f"Cannot parse the SQL{location}. An example of a valid query is: {EXAMPLE_QUERY}"
         ) from exc
 
 
 def _expand_null_shorthand(token: Token) -> list[Token]:
-    words = _SPELLED_OUT.get(token.token_type.name, ())
+    keywords = _SPELLED_OUT.get(token.token_type.name, ())
     return [
-        Token(TokenType[word], word, token.line, token.col, token.start, token.end) for word in words
+        Token(TokenType[keyword], keyword, token.line, token.col, token.start, token.end)
+        for keyword in keywords
     ] or [token]
 
 
@@ -243,25 +246,25 @@ def _get_class_name(node: object) -> str:
 
 
 def _build_unsupported_error(what: str) -> PooledQueryError:
-    instead = _INSTEAD.get(what, f"An example of a valid query is: {EXAMPLE}")
-    return PooledQueryError(f"Pooled queries do not support this SQL construct ({what.lower()}). {instead}")
+    advice = _UNSUPPORTED_CONSTRUCT_HINTS.get(what, f"An example of a valid query is: {EXAMPLE_QUERY}")
+    return PooledQueryError(f"Pooled queries do not support this SQL construct ({what.lower()}). {advice}")
 
 
 def _require_allowed_node(node: Any) -> None:
-    if _get_class_name(node) not in _ARGUMENTS:
+    if _get_class_name(node) not in _ALLOWED_ARGUMENTS:
         raise _build_unsupported_error(_get_class_name(node))
     arguments = {name for name, value in node.args.items() if value}
-    if unknown := arguments.difference(_ARGUMENTS[_get_class_name(node)].split()):
+    if unknown := arguments.difference(_ALLOWED_ARGUMENTS[_get_class_name(node)].split()):
         raise _build_unsupported_error(min(unknown))
     # DuckDB and sqlglot agree on the order of two tests only if the outer one is IS, or the only comparison.
     parent = _get_class_name(node.parent)
     if parent in COMPARISONS:
-        is_unclear = _get_class_name(node) in COMPARISONS
+        is_ambiguous = _get_class_name(node) in COMPARISONS
     else:
         is_operand = parent in (*_BINARY, "Neg", "Between") or (parent, node.arg_key) == ("In", "this")
-        is_unclear = is_operand and parent != "Is" and _get_class_name(node) in _TESTS
-    if is_unclear:
-        raise PooledQueryError(_BRACKETS)
+        is_ambiguous = is_operand and parent != "Is" and _get_class_name(node) in _PREDICATES
+    if is_ambiguous:
+        raise PooledQueryError(_AMBIGUOUS_PRECEDENCE_MESSAGE)
 
 
 def _format_sort_direction(key: Any) -> str:
@@ -299,7 +302,7 @@ class _TreeConverter:
                 return SqlNode("distinct", convert_children(*node.expressions))
             case "Anonymous":
                 return _normalize_function_call(
-                    node.name.removeprefix(CALL), convert_children(*node.expressions)
+                    node.name.removeprefix(CALL_PREFIX), convert_children(*node.expressions)
                 )
             case "Window":
                 return SqlNode("over", convert_children(node.this, *(node.args.get("partition_by") or ())))
@@ -386,8 +389,8 @@ def _convert_unary(node: Any, operand: SqlNode) -> SqlNode:
             return operand
 
 
-def _normalize_function_call(written: str, arguments: tuple[SqlNode, ...]) -> SqlNode:
-    name = _SYNONYMS.get(written.lower(), written.lower())
+def _normalize_function_call(function_name: str, arguments: tuple[SqlNode, ...]) -> SqlNode:
+    name = _SYNONYMS.get(function_name.lower(), function_name.lower())
     match name, arguments:
         case "date_part", (SqlNode("string", _, unit), day) if unit.lower() in ("year", "quarter", "month"):
             return SqlNode("call", (day,), unit.lower())

@@ -34,32 +34,36 @@ def compute_statistic_rows(
 
 
 def _compute_statistic_cells(statistic: Statistic, source: PooledResult) -> Sequence[PooledCell]:
-    own = [row.cells[statistic.figure] for row in source.rows]
+    row_cells = [row.cells[statistic.aggregate_index] for row in source.rows]
     if statistic.over is None:
-        return own
-    figure = source.plan.figures[statistic.figure]
-    wanted = tuple(source.plan.groups[place] for place in statistic.over)
-    part = next(part for part in source.parts if part.plan.groups == wanted and figure in part.plan.figures)
-    totals = {row.group: row.cells[part.plan.figures.index(figure)] for row in part.rows}
-    absent = (
-        PooledSum((), (), False, "0", "0") if figure.kind == "sum" else PooledCount((), (), False, "0", None)
+        return row_cells
+    aggregate = source.plan.figures[statistic.aggregate_index]
+    partition_keys = tuple(source.plan.groups[index] for index in statistic.over)
+    part = next(
+        part for part in source.parts if part.plan.groups == partition_keys and aggregate in part.plan.figures
     )
-    keys = [tuple(row.group[place] for place in statistic.over) for row in source.rows]
+    totals = {row.group: row.cells[part.plan.figures.index(aggregate)] for row in part.rows}
+    absent = (
+        PooledSum((), (), False, "0", "0")
+        if aggregate.kind == "sum"
+        else PooledCount((), (), False, "0", None)
+    )
+    keys = [tuple(row.group[index] for index in statistic.over) for row in source.rows]
     if statistic.function != "share":
         return [totals.get(key, absent) for key in keys]
-    places = defaultdict[GroupValues, list[int]](list)
-    for place, key in enumerate(keys):
-        places[key].append(place)
-    for key, members in places.items():
+    rows_by_partition = defaultdict[GroupValues, list[int]](list)
+    for index, key in enumerate(keys):
+        rows_by_partition[key].append(index)
+    for key, row_indexes in rows_by_partition.items():
         total = totals.get(key, absent)
         counts = bound_counts_by_total(
-            estimate_count(total), [estimate_count(own[place]) for place in members]
+            estimate_count(total), [estimate_count(row_cells[index]) for index in row_indexes]
         )
-        for place, count in zip(members, counts, strict=True):
+        for index, count in zip(row_indexes, counts, strict=True):
             share = estimate_share(count, estimate_count(total))
-            sites = tuple(site for site in total.sites if share.is_point or site in own[place].sites)
-            own[place] = PooledCount(sites, (), share.is_point, repr(share.low), repr(share.high))
-    return own
+            sites = tuple(site for site in total.sites if share.is_point or site in row_cells[index].sites)
+            row_cells[index] = PooledCount(sites, (), share.is_point, repr(share.low), repr(share.high))
+    return row_cells
 
 
 def _iter_histogram_rows(
@@ -68,11 +72,11 @@ def _iter_histogram_rows(
     """A row for each interval. Its group ends with the two bounds of the interval."""
     edges = require_key_or_measure(compiled.terms, compiled.plan.figures[0].column).edges
     bounds = ("-inf", *edges, "inf")
-    for row, of_all in zip(source.rows, pooled.rows, strict=True):
-        cell, common = row.cells[0], of_all.cells[0]
+    for row, pooled_row in zip(source.rows, pooled.rows, strict=True):
+        cell, common = row.cells[0], pooled_row.cells[0]
         if isinstance(cell, PooledBins) and isinstance(common, PooledBins):
-            is_whole = len(cell.sites) == len(source.sites) + len(source.missing)
+            has_all_sites = len(cell.sites) == len(source.sites) + len(source.missing)
             for span in iter_interval_counts(cell, find_common_interval_ends(common, len(edges))):
-                high = span.high if is_whole else None
+                high = span.high if has_all_sites else None
                 count = PooledCount(cell.sites, (), span.low == high, span.low, high)
                 yield PooledRow((*row.group, bounds[span.first], bounds[span.last + 1]), (count,))

@@ -10,7 +10,7 @@ from datetime import date
 from typing import Any, Final
 
 from comity.protocol.errors import ConfigError
-from comity.steps.tables.pandas_types import TEXTS, pa, pc
+from comity.steps.tables.pandas_types import STRING_TYPES, pa, pc
 
 _ZONED: Final = (
     r"[T ](?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d)(?:[.,]\d+)?)? ?"
@@ -32,7 +32,7 @@ def require_known_time_zone(zone: str) -> None:
 
 def has_time_zone(cells: Any) -> bool:
     """Whether a column has a time with a zone, by its type or in a text."""
-    if cells.type in TEXTS:
+    if cells.type in STRING_TYPES:
         return bool(pc.any(pc.match_substring_regex(pc.unique(cells), _ZONED)).as_py())
     return bool(getattr(cells.type, "tz", None))
 
@@ -41,21 +41,21 @@ def describe_time_zone_use(columns: Sequence[str], zone: str) -> list[str]:
     """A sentence if some columns have times with a zone."""
     names = ", ".join(map(repr, columns))
     if zone:
-        sentence = (
+        message = (
             f"Timestamps in {names} are converted to dates in the {zone} time zone. To use a different time"
             " zone, pass --time-zone ZONE."
         )
     else:
-        sentence = (
+        message = (
             f"Timestamps in {names} use the date as it appears in the file, which for Parquet is often the"
             " UTC date. To use your own time zone, offer the table again with --time-zone ZONE."
         )
-    return [sentence] if columns else []
+    return [message] if columns else []
 
 
-def explain_time_zone_change(earlier: str) -> str:
+def explain_time_zone_change(earlier_zone: str) -> str:
     """Why the memory does not recognise a table whose earlier answers had another zone."""
-    zone = earlier or "the file's time zone (often UTC for Parquet)"
+    zone = earlier_zone or "the file's time zone (often UTC for Parquet)"
     return (
         f"Earlier responses used dates in {zone}, so some rows now fall on a different date. Subtracting old"
         " results from new ones could reveal those rows. To keep the earlier dates, offer the table again"
@@ -75,20 +75,20 @@ def convert_timestamps_to_dates(times: Any, zone: str) -> Any:
     return pc.max_element_wise(days, date.min, skip_nulls=False)
 
 
-def convert_timestamp_strings_to_dates(texts: Any, shown: Any, zone: str) -> Any:
+def convert_timestamp_strings_to_dates(texts: Any, written_dates: Any, zone: str) -> Any:
     """The days of texts, from the days that they show. A text without a zone keeps its day."""
     if not zone:
-        return shown
+        return written_dates
     parts = pc.extract_regex(texts, _ZONED)
 
     def extract_seconds(name: str, size: int) -> Any:
         return pc.multiply(pc.utf8_lpad(pc.struct_field(parts, name), 1, "0").cast(pa.int64()), size)
 
-    clock = pc.add(
+    time_of_day_s = pc.add(
         pc.add(extract_seconds("hour", 3_600), extract_seconds("minute", 60)), extract_seconds("second", 1)
     )
     offset = pc.add(extract_seconds("hours", 3_600), extract_seconds("minutes", 60))
     offset = pc.if_else(pc.equal(pc.struct_field(parts, "sign"), "-"), pc.negate(offset), offset)
-    midnight = pc.multiply(shown.cast(pa.int32()).cast(pa.int64()), _DAY_S)
-    instants = pc.add(midnight, pc.subtract(clock, offset)).cast(pa.timestamp("s", "UTC"))
-    return pc.coalesce(convert_timestamps_to_dates(instants, zone), shown)
+    midnight = pc.multiply(written_dates.cast(pa.int32()).cast(pa.int64()), _DAY_S)
+    instants = pc.add(midnight, pc.subtract(time_of_day_s, offset)).cast(pa.timestamp("s", "UTC"))
+    return pc.coalesce(convert_timestamps_to_dates(instants, zone), written_dates)

@@ -15,24 +15,24 @@ from typing import TYPE_CHECKING, Final
 
 from comity.node.client import PermittedOutput, StepResponse
 from comity.protocol.serialization.name_escaping import add_indefinite_article
-from comity.steps.enforcement.column_names import any_case, find_matching_columns
-from comity.steps.enforcement.obligations import NAMED_MAX, is_withholding_data
+from comity.steps.enforcement.column_names import find_matching_columns, fold_case
+from comity.steps.enforcement.obligations import ERROR_COLUMNS_MAX, is_withholding_data
 from comity.steps.project_stores.stored_content import DATA, DataLocation
 from comity.steps.tables.formats import as_sentence, is_spark_frame_class
 
 if TYPE_CHECKING:
     from comity.steps.enforcement.restriction import RestrictedTable
 
-NO_ROWS: Final = (NoneType, int, float, str, bytes, PurePath)
+NON_DATA_TYPES: Final = (NoneType, int, float, str, bytes, PurePath)
 """Classes of values that only tell of data which the function has stored by itself."""
 
 
-def describe_non_table_return(kind: type) -> str:
+def describe_non_table_return(value_type: type) -> str:
     """Say that a function's value of this class is not a table."""
     return (
         "its function returns no value"
-        if kind is NoneType
-        else f"its function returns {add_indefinite_article(kind.__name__)} instead of a table"
+        if value_type is NoneType
+        else f"its function returns {add_indefinite_article(value_type.__name__)} instead of a table"
     )
 
 
@@ -79,10 +79,10 @@ class OutputUnderPermit:
         place: the declared place of its data, unless that is a table in an engine.
     """
 
-    answer: StepResponse
+    response: StepResponse
     permitted: PermittedOutput
     declared: Collection[str]
-    place: DataLocation | None
+    location: DataLocation | None
 
     @property
     def is_restricted(self) -> bool:
@@ -98,70 +98,79 @@ class OutputUnderPermit:
         """Whether a result gets no record unless Comity has seen its columns."""
         return self.is_strict or bool(self.permitted.ended)
 
-    def needs_declared_location(self, kind: type) -> bool:
+    def needs_declared_location(self, value_type: type) -> bool:
         """Whether only the declared place can show the columns of an output with such a value."""
-        return self.requires_inspection and not self.is_restricted and issubclass(kind, NO_ROWS)
+        return self.requires_inspection and not self.is_restricted and issubclass(value_type, NON_DATA_TYPES)
 
-    def explain_unenforceable(self, kind: type, *, is_held: bool = False) -> str:
+    def explain_unenforceable(self, value_type: type, *, store_can_enforce: bool = False) -> str:
         """Why an output with a value of this class cannot be held to the permit; empty if it may be possible.
 
         Args:
             kind: `NoneType` if there is no value, and `object` if the class is not known.
             is_held: whether one of Comity's stores can hold such a value to the permit.
         """
-        what = describe_non_table_return(kind)
-        if self.needs_declared_location(kind) and self.place is None:
-            return self.explain_uninspectable_columns(what)
+        return_description = describe_non_table_return(value_type)
+        if self.needs_declared_location(value_type) and self.location is None:
+            return self.explain_uninspectable_columns(return_description)
         may_hide_class = (
-            self._describe_undeclared_columns() and self.place is None and issubclass(kind, NO_ROWS)
+            self._describe_undeclared_columns()
+            and self.location is None
+            and issubclass(value_type, NON_DATA_TYPES)
         )
         if may_hide_class and self._allows_all_declared_columns():
-            return self.explain_uninspectable_columns(what)
-        if not self.is_restricted or kind is object or is_held or is_spark_frame_class(kind):
+            return self.explain_uninspectable_columns(return_description)
+        if (
+            not self.is_restricted
+            or value_type is object
+            or store_can_enforce
+            or is_spark_frame_class(value_type)
+        ):
             return ""
-        why = f"Comity cannot remove the withheld data, because {what}. Return a table instead."
-        if kind is NoneType:
-            why += (
+        reason = (
+            f"Comity cannot remove the withheld data, because {return_description}. Return a table instead."
+        )
+        if value_type is NoneType:
+            reason += (
                 " If the function writes to a database table and already omits that data, declare the table"
                 " with comity.Table."
             )
         else:
             from comity.steps.enforcement.original_types import can_restrict_type, explain_unrestrictable_type
 
-            why = (
+            reason = (
                 ""
-                if can_restrict_type(kind, self.permitted)
-                else explain_unrestrictable_type(kind, self.permitted) or why
+                if can_restrict_type(value_type, self.permitted)
+                else explain_unrestrictable_type(value_type, self.permitted) or reason
             )
-        return why and f"The permit allows only part of {self.permitted.asset} to be written. {why}"
+        return reason and f"The permit allows only part of {self.permitted.asset} to be written. {reason}"
 
-    def explain_uninspectable_columns(self, why: str) -> str:
+    def explain_uninspectable_columns(self, reason: str) -> str:
         """The sentence for a result whose columns Comity cannot compare with those of the permit."""
         asset = self.permitted.asset
-        cure = f"Return a table, or specify the table's location in the asset's `{DATA}` metadata."
-        if not (classed := self._describe_undeclared_columns()):
+        remedy = f"Return a table, or specify the table's location in the asset's `{DATA}` metadata."
+        if not (classified_columns := self._describe_undeclared_columns()):
             listed = f"The policy lists the allowed columns of {asset}"
-            return f"{listed}, but Comity cannot inspect the asset's columns, because {why}. {cure}"
-        other = (
+            return f"{listed}, but Comity cannot inspect the asset's columns, because {reason}. {remedy}"
+        alternative = (
             "Alternatively, build the asset from a table that has no such columns, or ask the data"
             " owner to list them under `plain` in the asset's policy entry."
             if self.is_restricted
             else "Alternatively, declare those columns too, so that they keep their data classes."
         )
         return (
-            f"{asset} may contain {classed}, which its definition does not declare. Comity cannot verify"
-            f" that those values were removed, because {why}. {cure} {other}"
+            f"{asset} may contain {classified_columns}, which its definition does not declare. Comity cannot verify"
+            f" that those values were removed, because {reason}. {remedy} {alternative}"
         )
 
     def _describe_undeclared_columns(self) -> str:
         """The classed columns that the definition leaves out, in words."""
-        declared = set(map(any_case, self.declared))
+        declared = set(map(fold_case, self.declared))
         phrases = [
             f"column {name!r} with the class {label}" if name else f"a column with the class {label}"
             for name, label in self.permitted.ended.items()
-            if declared and any_case(name) not in declared
+            if declared and fold_case(name) not in declared
         ]
-        return ", ".join(phrases[:NAMED_MAX])
+        return ", ".join(phrases[:ERROR_COLUMNS_MAX])
 
     def _allows_all_declared_columns(self) -> bool:
         """Whether the permit allows all that the definition declares."""
@@ -169,10 +178,10 @@ class OutputUnderPermit:
 
     def format_post_run_refusal(self, text: str, value: object = None) -> str:
         """The reason of a refusal, for a function that has run and may have stored data by itself."""
-        place = value if isinstance(value, PurePath) else self.place
+        location = value if isinstance(value, PurePath) else self.location
         where = "wherever the function writes"
-        if place is not None:
-            where = f"at the location specified by {DATA}" if callable(place) else f"in {place}"
+        if location is not None:
+            where = f"at the location specified by {DATA}" if callable(location) else f"in {location}"
         where = where.replace("{partition}", self.permitted.partition)
         return (
             f"{as_sentence(text)} The function has already run, but its result was not recorded. Comity has"
@@ -185,7 +194,7 @@ class OutputUnderPermit:
         reasons = {
             cause.describe()
             + (f" (rule {cause.rule})" if cause.rule and cause.rule not in cause.describe() else ""): None
-            for cause in self.answer.causes
+            for cause in self.response.causes
         }
         return (
             "; ".join(reasons)

@@ -14,7 +14,7 @@ from comity.node.client.permit_values import PermitValues
 from comity.protocol.bodies.engine_media_types import build_engine_media_type
 from comity.protocol.decision_inputs.value_obligations import FIXED, PSEUDONYM, ColumnObligation
 from comity.steps.enforcement.checking import require_within_permit
-from comity.steps.enforcement.column_names import any_case, find_allowed_columns, find_filter_columns
+from comity.steps.enforcement.column_names import find_allowed_columns, find_filter_columns, fold_case
 from comity.steps.enforcement.export_checks import require_no_pii
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, is_withholding_data, validate_obligations
 from comity.steps.engines.adapters.spark import SparkEngine, free_checkpoint
@@ -46,22 +46,32 @@ class FrameRows(EngineRows):
     """The rows of a frame. Their values are tested by the executors, so only numbers reach this process."""
 
     def satisfies_obligation(
-        self, change: ColumnObligation, values: PermitValues, tested: ColumnFunction = lambda some: some
+        self,
+        column_obligation: ColumnObligation,
+        values: PermitValues,
+        convert: ColumnFunction = lambda batch: batch,
     ) -> bool:
-        """As `Result.meets`. `tested` may give the values in another type."""
+        """As `TableToCheck.satisfies_obligation`. `tested` may give the values in another type."""
         from comity.steps.enforcement.masking import satisfies_obligation
         from comity.steps.tables.arrow import pa
 
-        if change.code == PSEUDONYM or (change.code == FIXED and not change.how):
-            return super().satisfies_obligation(change, values)
+        if column_obligation.code == PSEUDONYM or (
+            column_obligation.code == FIXED and not column_obligation.option
+        ):
+            return super().satisfies_obligation(column_obligation, values)
 
-        def check_batch(some: Any) -> Any:
+        def check_batch(batch: Any) -> Any:
             return pa.repeat(
-                satisfies_obligation(pa.chunked_array([tested(some)]), change, values), len(some)
+                satisfies_obligation(pa.chunked_array([convert(batch)]), column_obligation, values),
+                len(batch),
             )
 
-        met = self.engine.apply_python_function(self.source, change.column, check_batch, "boolean").expression
-        return not self.engine.count_rows(f"(select 1 from {self.source} comity_rows where not {met})")
+        is_satisfied_sql = self.engine.apply_python_function(
+            self.source, column_obligation.column, check_batch, "boolean"
+        ).expression
+        return not self.engine.count_rows(
+            f"(select 1 from {self.source} comity_rows where not {is_satisfied_sql})"
+        )
 
     def count_rows_and_distinct_values(self, names: Sequence[str]) -> list[int]:
         """The number of rows, and then the number of distinct values in each of some columns."""
@@ -70,8 +80,8 @@ class FrameRows(EngineRows):
 
 
 @contextlib.contextmanager
-def open_frame_as_view(frame: Any, *, hides: bool) -> Generator[tuple[SparkEngine, str]]:
-    """The engine of a frame, and the name of its rows there. `hides` is as in `Engine.error_text`.
+def open_frame_as_view(frame: Any, *, redact: bool) -> Generator[tuple[SparkEngine, str]]:
+    """The engine of a frame, and the name of its rows there. `hides` is as in `Engine.format_error`.
 
     Raises:
         UnwritableError: the frame is a stream.
@@ -85,7 +95,7 @@ def open_frame_as_view(frame: Any, *, hides: bool) -> Generator[tuple[SparkEngin
         raise build_unwritable_error(NOT_ENFORCEABLE, text)
     engine = SparkEngine(frame.sparkSession)
     with (
-        engine.translate_errors("Spark failed to compute the DataFrame", hides=hides),
+        engine.translate_errors("Spark failed to compute the DataFrame", hide_values=redact),
         engine.open_transaction(writes=False),
     ):
         yield engine, engine.create_temporary_view(frame)
@@ -94,7 +104,7 @@ def open_frame_as_view(frame: Any, *, hides: bool) -> Generator[tuple[SparkEngin
 @contextlib.contextmanager
 def open_frame_as_query(frame: Any, target: ConnectedTable) -> Generator[Query]:
     """The query for the rows of a frame. Raises: UnwritableError: the table is not in the frame's session."""
-    with open_frame_as_view(_strip_ml_metadata(frame), hides=True) as (_, rows):
+    with open_frame_as_view(_strip_ml_metadata(frame), redact=True) as (_, rows):
         if target.engine.dialect != SparkEngine.dialect or target.engine.find_table((rows,)) is None:
             text = (
                 f"The DataFrame belongs to a different Spark session than {target}. Use the same session for"
@@ -115,27 +125,29 @@ def restrict_spark_frame(frame: Any, permitted: PermittedOutput) -> PermittedFra
     """
     validate_obligations(permitted.obligations)
     frame = _strip_ml_metadata(frame) if is_withholding_data(permitted) else frame
-    with open_frame_as_view(frame, hides=is_withholding_data(permitted)) as (engine, rows):
+    with open_frame_as_view(frame, redact=is_withholding_data(permitted)) as (engine, rows):
         part = restrict_query(engine, rows, permitted)
         if not permitted.obligations and not has_text_to_scan(engine, rows, permitted):
             return PermittedFrame(
                 frame.drop(*part.withheld), build_withheld_report(part.withheld, 0, permitted)
             )
         # The checkpoint has neither the withheld values nor the function with the key.
-        kept = engine.checkpoint_query(part.build_select(), eager=True)
+        checkpoint = engine.checkpoint_query(part.build_select(), eager=True)
         try:
-            checked = FrameRows(engine, engine.create_temporary_view(kept), "restricted", "The DataFrame")
+            checked = FrameRows(
+                engine, engine.create_temporary_view(checkpoint), "restricted", "The DataFrame"
+            )
             require_within_permit(checked, permitted)
             require_no_pii(checked.scan_for_pii(permitted), permitted)
             names = find_filter_columns(checked.names, permitted)
             count, *distinct = checked.count_rows_and_distinct_values(names)
         except BaseException:
-            free_checkpoint(kept)
+            free_checkpoint(checkpoint)
             raise
     restricted = build_withheld_report(
-        part.withheld, 0 if part.before is None else part.before - count, permitted
+        part.withheld, 0 if part.original_row_count is None else part.original_row_count - count, permitted
     )
-    return PermittedFrame(kept, restricted, count, dict(zip(names, distinct, strict=True)))
+    return PermittedFrame(checkpoint, restricted, count, dict(zip(names, distinct, strict=True)))
 
 
 @contextlib.contextmanager
@@ -149,26 +161,29 @@ def redact_spark_errors() -> Generator[None]:
             cause = cause.__context__
         if cause is None:
             raise
-        with SparkEngine(None).translate_errors("Spark failed to write the DataFrame", hides=True):
+        with SparkEngine(None).translate_errors("Spark failed to write the DataFrame", hide_values=True):
             raise cause from None
 
 
 def _strip_ml_metadata(frame: Any) -> Any:
     """Spark's ML keeps the values of a column in the metadata of another one, and Parquet files would get them."""
-    labelled, quote = (
+    labeled, quote = (
         {col.name for col in frame.schema if "ml_attr" in col.metadata},
         SparkEngine(None).quote_identifier,
     )
     bare = (
-        frame[quote(name)].alias(name, metadata={"ml_attr": {}}) if name in labelled else frame[quote(name)]
+        frame[quote(name)].alias(name, metadata={"ml_attr": {}}) if name in labeled else frame[quote(name)]
         for name in frame.columns
     )
-    return frame.select(*bare) if labelled else frame
+    return frame.select(*bare) if labeled else frame
 
 
-def arrange_frame_columns(frame: Any, sources: Mapping[str, str | None], whole: Any) -> Any:
-    """As `original_types.arranged`. A column without values gets the type that it has in the whole frame."""
-    quote, types = SparkEngine(None).quote_identifier, {name.lower(): kind for name, kind in whole.dtypes}
+def arrange_frame_columns(frame: Any, sources: Mapping[str, str | None], original_frame: Any) -> Any:
+    """As `original_types.arrange_columns`. A column without values gets the type that it has in the whole frame."""
+    quote, types = (
+        SparkEngine(None).quote_identifier,
+        {name.lower(): kind for name, kind in original_frame.dtypes},
+    )
     return frame.selectExpr(
         *(
             f"{f'cast(null as {types[new.lower()]})' if old is None else quote(old)} as {quote(new)}"
@@ -191,7 +206,7 @@ def release_checkpoint(frame: Any, loaded: Any) -> None:
 def measure_spark_frame(frame: Any) -> MeasuredVersion:
     """The digest, the number of rows and the columns of a frame. Raises: EngineFailedError: Spark fails."""
     # Nobody knows yet which values it has.
-    with open_frame_as_view(frame, hides=True) as (engine, rows):
+    with open_frame_as_view(frame, redact=True) as (engine, rows):
         return measure_rows(engine, rows, is_applied=False)
 
 
@@ -204,7 +219,7 @@ def mark_permit_applied(measurement: MeasuredVersion) -> MeasuredVersion:
 
 def measure_columns_only(frame: Any, permitted: PermittedOutput) -> MeasuredVersion:
     """The content of a stored frame whose rows nobody reads back."""
-    columns = tuple(find_allowed_columns(frame.columns, permitted, any_case).values())
+    columns = tuple(find_allowed_columns(frame.columns, permitted, fold_case).values())
     return replace(
         UNBOUND, media_type=build_engine_media_type(SparkEngine.dialect, is_applied=True), columns=columns
     )
@@ -213,15 +228,15 @@ def measure_columns_only(frame: Any, permitted: PermittedOutput) -> MeasuredVers
 def collect_frame_subjects(
     frame: Any, column: str, parts: Mapping[str, PartitionFilter]
 ) -> tuple[Any, dict[str, SubjectSet]]:
-    """A frame whose rows no longer change, and their subjects in each partition. Raises as `permitted_part`."""
-    with open_frame_as_view(frame, hides=True) as (engine, rows):
-        kept = engine.checkpoint_query(f"select * from {rows}", eager=True)
-        target = ConnectedTable(engine, (engine.create_temporary_view(kept),), Table("frame", engine))
-        return kept, {
+    """A frame whose rows no longer change, and their subjects in each partition. Raises as `restrict_spark_frame`."""
+    with open_frame_as_view(frame, redact=True) as (engine, rows):
+        checkpoint = engine.checkpoint_query(f"select * from {rows}", eager=True)
+        target = ConnectedTable(engine, (engine.create_temporary_view(checkpoint),), Table("frame", engine))
+        return checkpoint, {
             partition: EngineRows(
-                engine, target.build_partition_subquery(belongs), "restricted"
+                engine, target.build_partition_subquery(partition_filter), "restricted"
             ).collect_subjects(column)
-            for partition, belongs in parts.items()
+            for partition, partition_filter in parts.items()
         }
 
 

@@ -35,13 +35,13 @@ DATA: Final = "comity/data"
 data's location: a `comity.Table`, a file path, a directory path, or a function. A path may contain `{partition}`, and
 relative paths are resolved from the run's working directory. A function receives the partition key, if any, and returns
 a `Path`, the data itself, or a value that changes whenever the data does, such as an ETag."""
-FILE: Final = "application/octet-stream"
-PICKLE: Final = "application/vnd.python.pickle"
-FOLDER: Final = "application/vnd.comity.folder.v1"
+FILE_MEDIA_TYPE: Final = "application/octet-stream"
+PICKLE_MEDIA_TYPE: Final = "application/vnd.python.pickle"
+FOLDER_MEDIA_TYPE: Final = "application/vnd.comity.folder.v1"
 
-_FETCHES: Final = ("collect", "compute", "to_batches", "open", "__next__", "__fspath__")
+_FETCH_METHODS: Final = ("collect", "compute", "to_batches", "open", "__next__", "__fspath__")
 """The methods of values that only lead to data, whichever library they are of."""
-_PLAIN: Final = frozenset({type(None), bool, int, float, str, bytes, date, datetime, Decimal})
+_SCALAR_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes, date, datetime, Decimal})
 _PARTS_MAX: Final = 100_000
 """Most parts of a value that are searched, which takes less than a second. A larger value is data itself."""
 _URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]{0,30}://\S+")
@@ -75,20 +75,20 @@ class ProjectStoreInput:
     partners: bool = False
 
     def read_current(self, partition: str) -> StoredVersion[object]:
-        measured, value = self.content(partition)
+        measurement, value = self.content(partition)
         return StoredVersion(
             value,
-            measured.digest,
-            measured.size,
+            measurement.digest,
+            measurement.size,
             "in the project's own storage",
             b"",
-            measured.media_type,
-            unfiltered=measured.unfiltered,
+            measurement.media_type,
+            unfiltered=measurement.unfiltered,
         )
 
 
 def measure_loaded_value(
-    value: object, hashes: Callable[[], object] = lambda: True
+    value: object, should_hash: Callable[[], object] = lambda: True
 ) -> tuple[MeasuredVersion, object]:
     """The content of a value that a store returned, and the value to use. The content is `UNBOUND` if nothing binds it.
 
@@ -102,7 +102,7 @@ def measure_loaded_value(
     if is_spark_class(type(value)):
         from comity.steps.project_stores.spark_frames import measure_spark_frame
 
-        return measure_spark_frame(value) if is_spark_batch_frame(value) and hashes() else UNBOUND, value
+        return measure_spark_frame(value) if is_spark_batch_frame(value) and should_hash() else UNBOUND, value
     if is_lazy_frame(value):
         frame = source.collect()
         return compute_content_digest(frame), frame.lazy()
@@ -128,14 +128,16 @@ def is_data_reference(value: object) -> bool:
             continue
         kind = cast("type[object]", type(part))
         seen[id(part)] = part
-        if any(callable(getattr(kind, name, None)) for name in _FETCHES) and not hasattr(kind, "getvalue"):
+        if any(callable(getattr(kind, name, None)) for name in _FETCH_METHODS) and not hasattr(
+            kind, "getvalue"
+        ):
             return True
         parts = _get_container_items(part)
-        if not parts and kind not in _PLAIN and not hasattr(kind, "dtype"):
+        if not parts and kind not in _SCALAR_TYPES and not hasattr(kind, "dtype"):
             # A value without a pickled form has no digest either, so `content_digest` finds it.
             with contextlib.suppress(Exception):
                 parts = part.__reduce_ex__(4)[1:3]
-        pending += [inner for inner in parts if type(inner) not in _PLAIN]
+        pending += [inner for inner in parts if type(inner) not in _SCALAR_TYPES]
     return False
 
 
@@ -172,9 +174,13 @@ def add_table_shape(
         return replace(measurement, columns=cast("Any", value).columns)
     if not is_table(value) or is_spark_class(type(value)):
         # A store that pickles keeps a value as it is. Others write the data to which it leads.
-        is_kept = restricted is None and (measurement.media_type == PICKLE or measurement.bound_by == "value")
+        is_stored_as_is = restricted is None and (
+            measurement.media_type == PICKLE_MEDIA_TYPE or measurement.bound_by == "value"
+        )
         return (
-            UNBOUND if is_kept and (is_path_or_url_value(value) or is_data_reference(value)) else measurement
+            UNBOUND
+            if is_stored_as_is and (is_path_or_url_value(value) or is_data_reference(value))
+            else measurement
         )
     from comity.steps.tables.arrow import get_column_names, pd
 
@@ -192,21 +198,24 @@ def add_table_shape(
 def measure_path(path: AnyPath) -> MeasuredVersion:
     """The content of a file, or of a folder without the files of file managers. Raises `OSError`."""
     files: dict[str, list[Any]] = {}
-    begins = b""
+    first_byte = b""
     for name, file_path in iter_named_files(path):
         with file_path.open("rb") as file:
-            begins = file.read(1)
+            first_byte = file.read(1)
             file.seek(0)
             files[name] = [hashlib.file_digest(file, "sha256").digest(), file.tell()]
     size = sum(size for _, size in files.values())
-    place = build_file_dataset_name(path)
+    location = build_file_dataset_name(path)
     if list(files) == [""]:
         return MeasuredVersion(
-            files[""][0].hex(), size, PICKLE if begins == pickle.PROTO else FILE, dataset=place
+            files[""][0].hex(),
+            size,
+            PICKLE_MEDIA_TYPE if first_byte == pickle.PROTO else FILE_MEDIA_TYPE,
+            dataset=location,
         )
     data = {name: entry for name, entry in files.items() if not _is_from_file_manager(path / name, entry[1])}
     unfiltered = _hash_folder(files) if len(data) < len(files) else None
-    return MeasuredVersion(*_hash_folder(data), FOLDER, dataset=place, unfiltered=unfiltered)
+    return MeasuredVersion(*_hash_folder(data), FOLDER_MEDIA_TYPE, dataset=location, unfiltered=unfiltered)
 
 
 def _hash_folder(files: dict[str, list[Any]]) -> tuple[str, int]:
@@ -222,25 +231,25 @@ def _is_from_file_manager(file: AnyPath, size: int) -> bool:
     return False
 
 
-def resolve_declared_location(place: DataLocation, partition: str) -> object:
+def resolve_declared_location(location: DataLocation, partition: str) -> object:
     """The path of one partition in its declared place, or the value that the function of the place returns."""
-    value: object = place
-    if callable(place):
-        value = place(partition) if partition else place()
+    value: object = location
+    if callable(location):
+        value = location(partition) if partition else location()
         is_path = isinstance(value, Path) or (isinstance(value, str) and os.path.exists(value))  # noqa: PTH110  # any text
         if not is_path:
             return value
     return Path(str(value).replace("{partition}", partition))
 
 
-def measure_declared_location(place: DataLocation, partition: str) -> tuple[MeasuredVersion, object]:
+def measure_declared_location(location: DataLocation, partition: str) -> tuple[MeasuredVersion, object]:
     """The content of one partition in its declared place, and `UNREAD`.
 
     Raises:
         OSError: a file cannot be read.
         Exception: whatever the function raises.
     """
-    path = resolve_declared_location(place, partition)
+    path = resolve_declared_location(location, partition)
     if not isinstance(path, Path):
         return measure_loaded_value(path)[0], UNREAD
     rows, columns = _read_table_shape(path)
@@ -249,17 +258,17 @@ def measure_declared_location(place: DataLocation, partition: str) -> tuple[Meas
 
 def _read_table_shape(path: Path) -> tuple[int, tuple[str, ...]]:
     """The rows and columns of a table in a file; none for another file. The permit may withhold columns."""
-    form = FORMATS.get(path.suffix.removeprefix(".").lower())
-    if form is None or not path.is_file():
+    file_format = FORMATS.get(path.suffix.removeprefix(".").lower())
+    if file_format is None or not path.is_file():
         return 0, ()
     from comity.steps.tables.arrow import parse_table
     from comity.steps.tables.csv_normalization import convert_to_utf8_with_commas
     from comity.steps.tables.parquet_reader import ParquetReader
 
-    if form == "parquet":
-        described = ParquetReader(path)
-        return described.rows, tuple(described.names)
-    table: Any = parse_table(convert_to_utf8_with_commas(path.read_bytes()), form, as_arrow=True)
+    if file_format == "parquet":
+        reader = ParquetReader(path)
+        return reader.rows, tuple(reader.names)
+    table: Any = parse_table(convert_to_utf8_with_commas(path.read_bytes()), file_format, as_arrow=True)
     return table.num_rows, tuple(table.column_names)
 
 

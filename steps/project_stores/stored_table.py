@@ -19,20 +19,20 @@ from comity.node.client import PermittedOutput
 from comity.node.client.permit_values import PermitValues
 from comity.node.data_subjects.subject_index import canonicalize_subject
 from comity.protocol.bodies.engine_media_types import is_engine_table
-from comity.protocol.decision_inputs.value_obligations import CONDITIONS, REPLACEMENTS, ColumnObligation
+from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS, ROW_FILTERS, ColumnObligation
 from comity.protocol.serialization.name_escaping import add_indefinite_article
 from comity.steps.enforcement.checking import TableToCheck, require_within_permit
 from comity.steps.enforcement.column_names import (
-    any_case,
     find_allowed_columns,
     find_filter_columns,
     find_matching_columns,
+    fold_case,
     match_known_names,
 )
 from comity.steps.enforcement.export_checks import ContactFindings, get_columns_to_scan
 from comity.steps.enforcement.masking import satisfies_obligation
 from comity.steps.enforcement.obligations import (
-    NAMED_MAX,
+    ERROR_COLUMNS_MAX,
     NOT_ENFORCEABLE,
     CountObligation,
     has_output_constraints,
@@ -59,18 +59,18 @@ from comity.steps.tables.arrow import Table, pa, pc, pd
 from comity.steps.tables.data_frames import get_table_kind_for_class
 from comity.steps.tables.duckdb_types import is_duckdb_relation
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error, is_spark_frame_class
-from comity.steps.tables.pandas_types import TEXTS
+from comity.steps.tables.pandas_types import STRING_TYPES
 from comity.steps.tables.table_inspection import InspectedTable, find_column_names, inspect_table_value
 
-_ROW_NUMBERS: Final = re.compile(r"|index|Unnamed: 0|__index_level_0__")
+_INDEX_COLUMN_NAME: Final = re.compile(r"|index|Unnamed: 0|__index_level_0__")
 """The names under which stores keep the row numbers of pandas."""
 
 
 def restrict_for_store(
     value: Any,
     permitted: Sequence[PermittedOutput],
-    held: OutputUnderPermit,
-    table_kept: Callable[[Sequence[str]], ExistingTable | None],
+    output: OutputUnderPermit,
+    find_existing_table: Callable[[Sequence[str]], ExistingTable | None],
     *,
     had_data: bool,
 ) -> tuple[Any, ValueSummary]:
@@ -83,21 +83,23 @@ def restrict_for_store(
         UnwritableError: the value cannot be held to the permit, the permit differs by partition, or the table that
             exists has other columns.
     """
-    first, kind = held.permitted, value.__class__
+    first, kind = output.permitted, value.__class__
     if is_spark_frame_class(kind):
-        return _restrict_spark_frame_for_store(value, permitted, first, table_kept, had_data=had_data)
+        return _restrict_spark_frame_for_store(
+            value, permitted, first, find_existing_table, had_data=had_data
+        )
     is_known = get_table_kind_for_class(kind) is not None
     names = find_column_names(value) if is_known or first.columns else None
-    if names is None and held.requires_inspection and not held.needs_declared_location(kind):
+    if names is None and output.requires_inspection and not output.needs_declared_location(kind):
         raise build_unwritable_error(
             NOT_ENFORCEABLE,
-            held.explain_uninspectable_columns(
+            output.explain_uninspectable_columns(
                 f"its function returned {add_indefinite_article(kind.__name__)} instead of a table"
             ),
         )
     is_counted = isinstance(value, Sized) and not is_duckdb_relation(value) if is_known else kind is list
     summary = ValueSummary(None, names, len(value) if is_counted else 0, had_data, is_counted=is_counted)
-    part = restrict_table(value, first, keeps_class=True)
+    part = restrict_table(value, first, preserve_type=True)
     if part.value is not value or part.table is not None:
         # The step lasts as long as its run, and the table does not have to.
         value, summary = part.value, replace(summary, restricted=replace(part, table=None, value=None))
@@ -106,20 +108,20 @@ def restrict_for_store(
         summary = replace(
             summary, rows=part.table.num_rows, distinct=count_distinct_filter_values(part.table, first)
         )
-    kept = table_kept(part.columns_withheld) if is_known else None
-    if kept is None:
+    existing_table = find_existing_table(part.columns_withheld) if is_known else None
+    if existing_table is None:
         return value, summary
-    fitted = _align_with_existing_table(
-        value, kept, part.columns_withheld, has_rows=bool(summary.rows) or is_duckdb_relation(value)
+    aligned = _align_with_existing_table(
+        value, existing_table, part.columns_withheld, has_rows=bool(summary.rows) or is_duckdb_relation(value)
     )
-    return fitted, replace(summary, had_data=True)
+    return aligned, replace(summary, had_data=True)
 
 
 def _restrict_spark_frame_for_store(
     frame: Any,
     permitted: Sequence[PermittedOutput],
     first: PermittedOutput,
-    table_kept: Callable[[Sequence[str]], ExistingTable | None],
+    find_existing_table: Callable[[Sequence[str]], ExistingTable | None],
     *,
     had_data: bool,
 ) -> tuple[Any, ValueSummary]:
@@ -134,18 +136,21 @@ def _restrict_spark_frame_for_store(
         summary = ValueSummary(
             part.restricted, frame.columns, part.rows or 0, had_data, part.distinct, part.rows is not None
         )
-    if (kept := table_kept(withheld)) is None:
+    if (existing_table := find_existing_table(withheld)) is None:
         return part.frame, summary
     # Spark's own writers refuse other columns, unless they replace the table or change its schema.
-    kept, arrange = replace(kept, may_differ=not kept.name), partial(arrange_frame_columns, whole=frame)
-    return _align_with_existing_table(part.frame, kept, withheld, arrange, has_rows=True), replace(
+    existing_table, arrange = (
+        replace(existing_table, may_differ=not existing_table.name),
+        partial(arrange_frame_columns, original_frame=frame),
+    )
+    return _align_with_existing_table(part.frame, existing_table, withheld, arrange, has_rows=True), replace(
         summary, had_data=True
     )
 
 
 def _align_with_existing_table(
     value: Any,
-    kept: ExistingTable,
+    existing_table: ExistingTable,
     withheld: Sequence[str],
     arrange: Callable[..., Any] = arrange_columns,
     *,
@@ -156,30 +161,34 @@ def _align_with_existing_table(
         list(map(str, value.columns)) if isinstance(value, pd.DataFrame) else find_column_names(value) or []
     )
     levels = set(find_column_names(value) or ()).difference(names)
-    columns = [name for name in kept.columns if name not in levels]
+    columns = [name for name in existing_table.columns if name not in levels]
     # A table without rows may have no columns either, such as `[]` in a JSON file.
-    if columns == names or not kept.columns or not (names or has_rows):
+    if columns == names or not existing_table.columns or not (names or has_rows):
         return value
     returned = [*names, *withheld]
-    sources = dict(zip(columns, match_known_names(columns, returned, any_case), strict=True))
-    gone = [name for name, source in sources.items() if source not in returned]
+    sources = dict(zip(columns, match_known_names(columns, returned, fold_case), strict=True))
+    missing = [name for name, source in sources.items() if source not in returned]
     new = [name for name in names if name not in sources.values()]
-    if gone or new:
-        if kept.may_differ:
+    if missing or new:
+        if existing_table.may_differ:
             return value
-        differs = (("is missing", gone), ("adds", new))
-        parts = [f"{what} {', '.join(map(repr, names[:NAMED_MAX]))}" for what, names in differs if names]
+        differs = (("is missing", missing), ("adds", new))
+        parts = [
+            f"{what} {', '.join(map(repr, names[:ERROR_COLUMNS_MAX]))}" for what, names in differs if names
+        ]
         raise build_unwritable_error(
             "columns_changed",
             f"The new table does not match the existing table in the database: it {' and '.join(parts)}."
             " Return the same columns, or alter the existing table first.",
         )
-    required = [name for name, source in sources.items() if source in withheld and name in kept.required]
+    required = [
+        name for name, source in sources.items() if source in withheld and name in existing_table.required
+    ]
     if has_rows and required:
         raise build_unwritable_error(
             "columns_changed",
-            f"The permit withholds {', '.join(map(repr, required[:NAMED_MAX]))}, which the database table"
-            f" declares as NOT NULL. Drop the constraint first, for example with `ALTER TABLE {kept.name}"
+            f"The permit withholds {', '.join(map(repr, required[:ERROR_COLUMNS_MAX]))}, which the database table"
+            f" declares as NOT NULL. Drop the constraint first, for example with `ALTER TABLE {existing_table.name}"
             f" ALTER COLUMN {required[0]} DROP NOT NULL`, or use GovernedDuckDBIOManager.",
         )
     return arrange(
@@ -196,7 +205,7 @@ def count_distinct_filter_values(table: Table, permitted: PermittedOutput) -> di
 
 
 def verify_declared_location(
-    place: DataLocation, held: OutputUnderPermit, summary: ValueSummary, *, must_see: bool
+    location: DataLocation, output: OutputUnderPermit, summary: ValueSummary, *, requires_inspection: bool
 ) -> MeasuredVersion:
     """The content of a partition in its declared place.
 
@@ -204,24 +213,26 @@ def verify_declared_location(
         UnwritableError: it has more than the permit allows, or it has to be seen and shows no table.
         Exception: whatever the function of the place raises.
     """
-    partition = held.permitted.partition
+    partition = output.permitted.partition
     try:
-        data = resolve_declared_location(place, partition)
+        data = resolve_declared_location(location, partition)
         content, _ = measure_declared_location(data if isinstance(data, Path) else lambda *_: data, partition)
     except Exception as exc:
-        if must_see:
-            why = f"its declared location cannot be read ({type(exc).__name__})"
-            raise build_unwritable_error(NOT_ENFORCEABLE, held.explain_uninspectable_columns(why)) from exc
+        if requires_inspection:
+            reason = f"its declared location cannot be read ({type(exc).__name__})"
+            raise build_unwritable_error(
+                NOT_ENFORCEABLE, output.explain_uninspectable_columns(reason)
+            ) from exc
         raise
-    seen = inspect_table_value(data) if has_output_constraints(held.permitted) else None
-    if seen is None and must_see:
+    seen = inspect_table_value(data) if has_output_constraints(output.permitted) else None
+    if seen is None and requires_inspection:
         raise build_unwritable_error(
             NOT_ENFORCEABLE,
-            held.explain_uninspectable_columns("its declared location does not contain a table"),
+            output.explain_uninspectable_columns("its declared location does not contain a table"),
         )
-    if seen is not None and must_see and not seen.rows():
+    if seen is not None and requires_inspection and not seen.count_rows():
         # The place may show only the columns of its table.
-        allowed = find_allowed_columns(seen.names, held.permitted, any_case)
+        allowed = find_allowed_columns(seen.names, output.permitted, fold_case)
         if forbidden := set(seen.names).difference(allowed):
             name = min(forbidden)
             text = (
@@ -230,17 +241,21 @@ def verify_declared_location(
             )
             raise build_unwritable_error("column_not_permitted", text, column=name)
     return (
-        content if seen is None else verify_stored_table(content, seen, held, replace(summary, had_data=True))
+        content
+        if seen is None
+        else verify_stored_table(content, seen, output, replace(summary, had_data=True))
     )
 
 
 def check_declared_location_if_written(
-    held: OutputUnderPermit, summary: ValueSummary, *, must_see: bool
+    output: OutputUnderPermit, summary: ValueSummary, *, requires_inspection: bool
 ) -> None:
-    """Check the declared place of an output whose function also returns a value. Refuses as `placed_content`."""
+    """Check the declared place of an output whose function also returns a value. Refuses as `verify_declared_location`."""
     try:
-        if held.place is not None:
-            verify_declared_location(held.place, held, summary, must_see=must_see)
+        if output.location is not None:
+            verify_declared_location(
+                output.location, output, summary, requires_inspection=requires_inspection
+            )
     except UnwritableError:
         raise
     except Exception:  # noqa: BLE001  # the project's own code may raise anything
@@ -249,25 +264,28 @@ def check_declared_location_if_written(
 
 
 def verify_stored_table(
-    measurement: MeasuredVersion, seen: InspectedTable, held: OutputUnderPermit, summary: ValueSummary
+    measurement: MeasuredVersion, seen: InspectedTable, output: OutputUnderPermit, summary: ValueSummary
 ) -> MeasuredVersion:
     """The content with a stored table's rows and permitted columns. Data beyond the permit raise `UnwritableError`."""
-    if seen.frame is None:
-        return _verify_against_permit(measurement, _StoredTable(seen, held, summary))
+    if seen.spark_frame is None:
+        return _verify_against_permit(measurement, _StoredTable(seen, output, summary))
     if is_engine_table(measurement.media_type) and measurement.bound_by == "table":
-        seen = replace(seen, rows=partial(int, measurement.rows))
-    with open_frame_as_view(seen.frame, hides=True) as (engine, rows):
-        stored = _StoredSparkTable(seen, held, summary, FrameRows(engine, rows, "older"))
+        seen = replace(seen, count_rows=partial(int, measurement.rows))
+    with open_frame_as_view(seen.spark_frame, redact=True) as (engine, rows):
+        stored = _StoredSparkTable(seen, output, summary, FrameRows(engine, rows, "older"))
         return _verify_against_permit(measurement, stored)
 
 
 def _verify_against_permit(measurement: MeasuredVersion, stored: _StoredTable) -> MeasuredVersion:
     # Comity has applied the obligations to the new rows. A store may merge these into older ones.
-    asked = list(stored.held.permitted.obligations) if stored.summary.had_data else []
+    obligations = list(stored.output.permitted.obligations) if stored.summary.had_data else []
     try:
-        if any(term.code not in REPLACEMENTS for term in asked) and not stored.has_older_rows():
-            asked = [term for term in asked if term.code in REPLACEMENTS]
-        columns = require_within_permit(stored, replace(stored.held.permitted, obligations=asked))
+        if (
+            any(obligation.code not in REPLACEMENTS for obligation in obligations)
+            and not stored.has_older_rows()
+        ):
+            obligations = [obligation for obligation in obligations if obligation.code in REPLACEMENTS]
+        columns = require_within_permit(stored, replace(stored.output.permitted, obligations=obligations))
     except UnwritableError as exc:
         if not exc.cause.code.startswith("staged_"):
             raise
@@ -280,10 +298,10 @@ def _verify_against_permit(measurement: MeasuredVersion, stored: _StoredTable) -
         raise build_unwritable_error(NOT_ENFORCEABLE, text) from None
     if measurement is UNBOUND:
         return measurement
-    if stored.has_own_column:
+    if stored.has_store_added_column:
         return replace(measurement, columns=())
     with contextlib.suppress(Exception):
-        measurement = replace(measurement, rows=stored.seen.rows())
+        measurement = replace(measurement, rows=stored.seen.count_rows())
     return replace(measurement, columns=columns)
 
 
@@ -296,16 +314,16 @@ class _StoredTable(TableToCheck):
 
     def __init__(self, seen: InspectedTable, held: OutputUnderPermit, summary: ValueSummary) -> None:
         withheld = summary.restricted.columns_withheld if summary.restricted is not None else ()
-        super().__init__(seen.names, seen.parts, "older", any_case, withheld, "The table")
-        self.seen, self.held, self.summary = seen, held, summary
-        self.has_own_column = False
+        super().__init__(seen.names, seen.read_columns, "older", fold_case, withheld, "The table")
+        self.seen, self.output, self.summary = seen, held, summary
+        self.has_store_added_column = False
 
     def find_nested_columns(self, names: Iterable[str]) -> Iterator[str]:
         if not self.summary.had_data:
             return
         allowed = set(names)
-        if self.seen.schemas is not None:
-            allowed &= {name for schema in self.seen.schemas() for name in iter_nested_columns(schema)}
+        if self.seen.get_schemas is not None:
+            allowed &= {name for schema in self.seen.get_schemas() for name in iter_nested_columns(schema)}
         if allowed:
             for part in self.iter_batches(sorted(allowed)):
                 nested = (name for name in iter_nested_columns(part.schema) if name in allowed)
@@ -315,11 +333,13 @@ class _StoredTable(TableToCheck):
         summary, returned = self.summary, [*(self.summary.names or ()), *self.withheld]
         for name in names:
             is_added = summary.names is not None and not find_matching_columns(returned, name)
-            if not self._has_values(name, are_numbers_none=is_added and bool(_ROW_NUMBERS.fullmatch(name))):
+            if not self._has_values(
+                name, ignore_row_numbers=is_added and bool(_INDEX_COLUMN_NAME.fullmatch(name))
+            ):
                 continue
-            may_be_own = is_added and not self.held.is_strict
-            if may_be_own and (not summary.had_data or self.seen.rows() <= summary.rows):
-                self.has_own_column = True
+            may_be_store_column = is_added and not self.output.is_strict
+            if may_be_store_column and (not summary.had_data or self.seen.count_rows() <= summary.rows):
+                self.has_store_added_column = True
                 return
             text = (
                 f"The stored table still contains values in column {name!r}, which the permit does not allow."
@@ -327,12 +347,12 @@ class _StoredTable(TableToCheck):
             advice = "Remove those values, and materialize the asset again."
             raise build_unwritable_error("column_not_permitted", text, advice, column=name)
 
-    def satisfies_obligation(self, change: ColumnObligation, values: PermitValues) -> bool:
-        if change.code in CONDITIONS:
-            return super().satisfies_obligation(change, values)
+    def satisfies_obligation(self, column_obligation: ColumnObligation, values: PermitValues) -> bool:
+        if column_obligation.code in ROW_FILTERS:
+            return super().satisfies_obligation(column_obligation, values)
         return all(
-            satisfies_obligation(pa.chunked_array([texts]), change, values)
-            for texts in self._iter_distinct_strings(change.column)
+            satisfies_obligation(pa.chunked_array([texts]), column_obligation, values)
+            for texts in self._iter_distinct_strings(column_obligation.column)
         )
 
     def scan_for_pii(self, permitted: PermittedOutput) -> ContactFindings:
@@ -346,15 +366,15 @@ class _StoredTable(TableToCheck):
 
     def has_older_rows(self) -> bool:
         """Whether the table has other rows beside the new ones."""
-        return self.seen.rows() > self.summary.rows or any(
+        return self.seen.count_rows() > self.summary.rows or any(
             len(pc.unique(pa.chunked_array(list(self._iter_distinct_strings(name)), pa.string()))) > count
             for column, count in self.summary.distinct.items()
             for name in find_matching_columns(self.names, column)
         )
 
-    def _has_values(self, name: str, *, are_numbers_none: bool) -> bool:
+    def _has_values(self, name: str, *, ignore_row_numbers: bool) -> bool:
         filled = filter(len, self._iter_distinct_strings(name))
-        return any(not (are_numbers_none and pc.all(pc.utf8_is_decimal(texts)).as_py()) for texts in filled)
+        return any(not (ignore_row_numbers and pc.all(pc.utf8_is_decimal(texts)).as_py()) for texts in filled)
 
     def _iter_distinct_strings(self, name: str) -> Iterator[Any]:
         return (_get_distinct_strings(part, name).cast(pa.string()) for part in self.iter_batches([name]))
@@ -369,11 +389,11 @@ class _StoredSparkTable(_StoredTable):
         super().__init__(seen, held, summary)
         self._rows = rows
 
-    def satisfies_obligation(self, change: ColumnObligation, values: PermitValues) -> bool:
-        if change.code in CONDITIONS:
-            return self._rows.satisfies_obligation(change, values)
+    def satisfies_obligation(self, column_obligation: ColumnObligation, values: PermitValues) -> bool:
+        if column_obligation.code in ROW_FILTERS:
+            return self._rows.satisfies_obligation(column_obligation, values)
         return self._rows.satisfies_obligation(
-            change, values, lambda some: _get_distinct_strings(pa.table({"": some}), "")
+            column_obligation, values, lambda batch: _get_distinct_strings(pa.table({"": batch}), "")
         )
 
     def find_nested_columns(self, names: Iterable[str]) -> Iterator[str]:
@@ -382,8 +402,8 @@ class _StoredSparkTable(_StoredTable):
     def _scan_all_rows(self, permitted: PermittedOutput) -> ContactFindings:
         return self._rows.scan_for_pii(permitted)
 
-    def count_rows_below_minimum(self, obliged: CountObligation) -> int:
-        return self._rows.count_rows_below_minimum(obliged)
+    def count_rows_below_minimum(self, obligation: CountObligation) -> int:
+        return self._rows.count_rows_below_minimum(obligation)
 
     def has_older_rows(self) -> bool:
         distinct = self.summary.distinct
@@ -395,8 +415,8 @@ class _StoredSparkTable(_StoredTable):
         now = self._rows.count_rows_and_distinct_values(list(before))
         return any(count > new for count, new in zip(now, [self.summary.rows, *before.values()], strict=True))
 
-    def _has_values(self, name: str, *, are_numbers_none: bool) -> bool:
-        del are_numbers_none
+    def _has_values(self, name: str, *, ignore_row_numbers: bool) -> bool:
+        del ignore_row_numbers
         engine = self._rows.engine
         filled = f"count(nullif(cast({engine.quote_identifier(name)} as string), ''))"
         return engine.compute_aggregates(self._rows.source, [filled])[0] > 0
@@ -407,7 +427,7 @@ def _get_distinct_strings(part: Table, name: str) -> Any:
     if name not in part.column_names:
         return pa.array([], pa.string())
     column = part.column(name).drop_null()
-    if column.type in TEXTS:
+    if column.type in STRING_TYPES:
         texts = pc.unique(column)
     else:
         with contextlib.suppress(pa.ArrowException):

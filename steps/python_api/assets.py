@@ -25,7 +25,7 @@ STORE_VARIABLE: Final = "COMITY_STORE"
 """Environment variable: the store that `comity.step` uses. Defaults to `data` in the working directory."""
 DEFAULT_STORE: Final = "data"
 """The folder of the tables, in the working directory, if neither the step nor the environment names a store."""
-_DATABASES: Final = (".duckdb", ".ddb", ".db")
+_DUCKDB_SUFFIXES: Final = (".duckdb", ".ddb", ".db")
 
 StoreOrPath: TypeAlias = Store | Path | str
 
@@ -101,7 +101,7 @@ class Asset:
         require_string_list("an asset's `name` and `partition`", [self.name, self.partition])
         if problem := explain_invalid_asset_name(self.name, None):
             raise ConfigError(problem)
-        if sum(place is not None for place in (self.store, self.file, self.table, self.load)) > 1:
+        if sum(location is not None for location in (self.store, self.file, self.table, self.load)) > 1:
             raise ConfigError(
                 f"{self.name} has more than one location. Specify only one of `store`, `file`, `table`, and"
                 " `load`."
@@ -209,17 +209,17 @@ def resolve_store_option(store: StoreOrPath | None) -> Store:
         require_nonempty_if_set(os.environ, STORE_VARIABLE, f"to use the default directory {DEFAULT_STORE}")
         store = os.environ.get(STORE_VARIABLE, DEFAULT_STORE)
     path = Path(parse_local_path("store", store))
-    if path.suffix.lower() not in _DATABASES:
+    if path.suffix.lower() not in _DUCKDB_SUFFIXES:
         return Files(path)
     from comity.steps.storage.duckdb.store import DuckDB
 
     return DuckDB(path)
 
 
-def require_string_list(what: str, values: Iterable[object]) -> None:
+def require_string_list(description: str, values: Iterable[object]) -> None:
     """Raises: ConfigError: the values are no list of texts."""
     if isinstance(values, str):
-        raise ConfigError(f"Expected a list for {what}, got a string. Use [{values!r}].")
+        raise ConfigError(f"Expected a list for {description}, got a string. Use [{values!r}].")
     for value in values:
         if not isinstance(value, str):
-            raise ConfigError(f"Expected strings for {what}, got {value!r:.80}.")
+            raise ConfigError(f"Expected strings for {description}, got {value!r:.80}.")

@@ -44,31 +44,35 @@ class EngineTableLocation(AssetLocation):
 
     def __init__(self, asset: Asset, table: Table, inputs: Sequence[Asset] = ()) -> None:
         super().__init__(asset)
-        self._known = {known.name: known.table for known in (*inputs, asset) if known.table is not None}
+        self._declared_tables = {
+            declared.name: declared.table for declared in (*inputs, asset) if declared.table is not None
+        }
         self._table = table
         self._query: Any = None
         self._before = TableStateBeforeStep()
         column = table.partition_column
-        self._belongs: PartitionFilter = {column: asset.partition} if column and asset.partition else {}
-        self._parts = {asset.partition: self._belongs}
+        self._partition_filter: PartitionFilter = (
+            {column: asset.partition} if column and asset.partition else {}
+        )
+        self._partition_filters = {asset.partition: self._partition_filter}
 
-    def to_input_asset(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
+    def to_input_asset(self, lifecycle: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
         def measure_partition(partition: str) -> tuple[MeasuredVersion, object]:
-            is_verified = self.is_partners or course.should_verify_input(self.name)
-            media_type = course.fetch_recorded_media_type(self.name, partition) if is_verified else ""
+            is_verified = self.is_partner_asset or lifecycle.should_verify_input(self.name)
+            media_type = lifecycle.fetch_recorded_media_type(self.name, partition) if is_verified else ""
             if not (loads or media_type):
                 return UNBOUND, UNREAD
-            if loads and partition and not self._belongs:
+            if loads and partition and not self._partition_filter:
                 text = (
                     f"No partition column is configured for {self._table}. Specify it in `partition_column`."
                 )
                 raise build_unwritable_error("partitions_not_mapped", text)
             with open_table(self._table, self.asset.name) as target:
                 if loads:
-                    return load_and_measure_partition(target, self._belongs, media_type)
-                return measure_for_verification(target, self._belongs, media_type), UNREAD
+                    return load_and_measure_partition(target, self._partition_filter, media_type)
+                return measure_for_verification(target, self._partition_filter, media_type), UNREAD
 
-        return ProjectStoreInput(self.name, measure_partition, partners=self.is_partners)
+        return ProjectStoreInput(self.name, measure_partition, partners=self.is_partner_asset)
 
     def parse_version(self, version: StoredVersion[Any]) -> object:
         return convert_to_arrow(version.content)
@@ -79,23 +83,31 @@ class EngineTableLocation(AssetLocation):
                 return super().read_spark_frame(read_version)
             # The table was verified before the block.
             with target.engine.translate_errors(f"Cannot read {target}"):
-                return target.engine.to_dataframe(target.build_partition_subquery(self._belongs))
+                return target.engine.to_dataframe(target.build_partition_subquery(self._partition_filter))
 
-    def require_writable(self, course: StepLifecycle) -> None:
-        self.require_no_isolation(course, f"writing to {self._table}")
+    def require_writable(self, lifecycle: StepLifecycle) -> None:
+        self.require_no_isolation(lifecycle, f"writing to {self._table}")
         permitted = (
-            course.require_permitted_output(self.name, self.asset.partition) if course.has_permit else None
+            lifecycle.require_permitted_output(self.name, self.asset.partition)
+            if lifecycle.has_permit
+            else None
         )
         if not self.asset.writes_itself:
             with open_table(self._table, self.asset.name) as target:
-                require_publishable(target, permitted, self._parts)
+                require_publishable(target, permitted, self._partition_filters)
         elif permitted is not None:
             require_checkable(permitted, self.asset.columns or ())
             with open_table(self._table, self.asset.name) as target:
-                keys = (output.partition for output in course.form.outputs if output.asset == self.name)
-                also = [dict.fromkeys(self._belongs, key) for key in keys if key != self.asset.partition]
+                keys = (output.partition for output in lifecycle.request.outputs if output.asset == self.name)
+                other_partitions = [
+                    dict.fromkeys(self._partition_filter, key) for key in keys if key != self.asset.partition
+                ]
                 self._before = inspect_table_before_step(
-                    target, permitted, self._parts, _list_step_table_names(course), also
+                    target,
+                    permitted,
+                    self._partition_filters,
+                    _list_step_table_names(lifecycle),
+                    other_partitions,
                 )
 
     def validate_output_value(self, value: object) -> object:
@@ -112,61 +124,69 @@ class EngineTableLocation(AssetLocation):
             )
         return value
 
-    def write(self, course: StepLifecycle, table: object) -> None:
-        del course
+    def write(self, lifecycle: StepLifecycle, table: object) -> None:
+        del lifecycle
         self._query = table
 
-    def commit(self, course: StepLifecycle) -> NewVersion | None:
-        if course.has_permit:
-            return _TableOutput(course, self, self._query).write()[0]
+    def commit(self, lifecycle: StepLifecycle) -> NewVersion | None:
+        if lifecycle.has_permit:
+            return _TableOutput(lifecycle, self, self._query).write()[0]
         if self._query is not None:
-            self.publish(course, None)
+            self.publish(lifecycle, None)
         return None
 
-    def publish(self, course: StepLifecycle, permitted: PermittedOutput | None) -> PublishResult:
-        export = permitted or build_audit_mode_export(course.answer, self.name)
+    def publish(self, lifecycle: StepLifecycle, permitted: PermittedOutput | None) -> PublishResult:
+        export = permitted or build_audit_mode_export(lifecycle.response, self.name)
         # A frame of Spark is noted when it is handed over.
-        noted = defer_column_reports(
-            export if isinstance(self._query, Query) else None, course.exports.report_columns
+        export_recorder = defer_column_reports(
+            export if isinstance(self._query, Query) else None, lifecycle.exports.report_columns
         )
-        with noted as note, open_table(self._table, self.asset.name) as target, ExitStack() as stack:
+        with (
+            export_recorder as note,
+            open_table(self._table, self.asset.name) as target,
+            ExitStack() as stack,
+        ):
             query = self._query
             if isinstance(query, Query):
-                self._require_declared_inputs(course, target, query)
+                self._require_declared_inputs(lifecycle, target, query)
             else:
                 query = stack.enter_context(open_frame_as_query(query, target))
-            return publish_query(target, query, permitted, self._parts, self.asset.subject, note)
+            return publish_query(target, query, permitted, self._partition_filters, self.asset.subject, note)
 
     def verify_written_table(
-        self, course: StepLifecycle, permitted: PermittedOutput
+        self, lifecycle: StepLifecycle, permitted: PermittedOutput
     ) -> dict[str, MeasuredVersion]:
         with open_table(self._table, self.asset.name) as target:
             return inspect_table_after_step(
                 target,
                 permitted,
-                self._parts,
+                self._partition_filters,
                 self.asset.subject,
                 self._before,
-                _list_step_table_names(course),
+                _list_step_table_names(lifecycle),
             )
 
     def read_sample_rows(self) -> object:
         with open_table(self._table, self.asset.name) as target:
             return load_comparison_sample(target)
 
-    def _require_declared_inputs(self, course: StepLifecycle, target: ConnectedTable, query: Query) -> None:
+    def _require_declared_inputs(
+        self, lifecycle: StepLifecycle, target: ConnectedTable, query: Query
+    ) -> None:
         """Refuse a query that reads the table of a governed asset which is no input, and warn of other tables."""
         engine, read = target.engine, find_referenced_tables(target, query.sql)
-        for name in sorted(read.difference(target.find_matching_assets(read, self._known).values())):
-            reads = (
+        for name in sorted(
+            read.difference(target.find_matching_assets(read, self._declared_tables).values())
+        ):
+            problem = (
                 f"The query for {self.asset.name} reads {engine.quote_table_name(name)},"
                 " which is not a declared input"
             )
-            if assets := _find_undeclared_assets(course, replace(target, name=name).get_dataset()):
-                cure = f"That table contains governed data. Add {', '.join(assets)} to inputs=[...]."
-                raise build_unwritable_error("query_invalid", f"{reads}. {cure}")
-            if course.has_permit:
-                target.warn(f"{reads}. That table's columns have no data classes or lineage.")
+            if assets := _find_undeclared_assets(lifecycle, replace(target, name=name).get_dataset()):
+                remedy = f"That table contains governed data. Add {', '.join(assets)} to inputs=[...]."
+                raise build_unwritable_error("query_invalid", f"{problem}. {remedy}")
+            if lifecycle.has_permit:
+                target.warn(f"{problem}. That table's columns have no data classes or lineage.")
 
     def discard_output(self) -> None:
         self._query = None
@@ -175,26 +195,26 @@ class EngineTableLocation(AssetLocation):
 class _TableOutput(EngineOutput):
     def __init__(self, course: StepLifecycle, place: EngineTableLocation, query: object) -> None:
         super().__init__(course, [place.asset.slot], query)
-        self._place = place
+        self._location = place
 
     def get_comparable_tables(self, value: object) -> object:
-        return self._place.read_sample_rows() if value is None else value
+        return self._location.read_sample_rows() if value is None else value
 
     def publish(self) -> PublishResult:
-        return self._place.publish(self.course, self.permitted[0])
+        return self._location.publish(self.lifecycle, self.permitted[0])
 
     def inspect_written_table(self) -> dict[str, MeasuredVersion]:
-        return self._place.verify_written_table(self.course, self.permitted[0])
+        return self._location.verify_written_table(self.lifecycle, self.permitted[0])
 
 
-def _find_undeclared_assets(course: StepLifecycle, dataset: DatasetLocation | None) -> list[str]:
+def _find_undeclared_assets(lifecycle: StepLifecycle, dataset: DatasetLocation | None) -> list[str]:
     """The governed assets that the node knows in a table, if the step declares none of them."""
     if dataset is None:
         return []
-    inputs = sorted({entry.asset for entry in course.form.inputs})
-    outputs = sorted({entry.asset for entry in course.form.outputs})
+    inputs = sorted({entry.asset for entry in lifecycle.request.inputs})
+    outputs = sorted({entry.asset for entry in lifecycle.request.outputs})
     try:
-        return course.client.find_undeclared_assets(TableReadRequest(dataset, inputs, outputs)).undeclared
+        return lifecycle.client.find_undeclared_assets(TableReadRequest(dataset, inputs, outputs)).undeclared
     except NotFoundError:
         # An earlier release of the node does not know this request.
         return []
@@ -204,7 +224,9 @@ def _find_undeclared_assets(course: StepLifecycle, dataset: DatasetLocation | No
         ) from exc
 
 
-def _list_step_table_names(course: StepLifecycle) -> list[str]:
+def _list_step_table_names(lifecycle: StepLifecycle) -> list[str]:
     """The last parts of the names of a step's assets. Tables with these names are not child tables."""
-    assets = [entry.asset for entry in course.form.inputs] + [entry.asset for entry in course.form.outputs]
+    assets = [entry.asset for entry in lifecycle.request.inputs] + [
+        entry.asset for entry in lifecycle.request.outputs
+    ]
     return [split_asset_name(asset)[-1] for asset in assets]

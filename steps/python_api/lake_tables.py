@@ -9,7 +9,7 @@ from comity.steps.lakes import can_import_lake_library, is_lake_library_imported
 from comity.steps.lakes.delta import import_deltalake
 from comity.steps.lakes.snapshot import LakeSnapshot
 from comity.steps.lakes.writing import (
-    DROP_FIRST,
+    DROP_TABLE_ADVICE,
     LakeOutput,
     WriteMode,
     compare_with_record,
@@ -19,16 +19,16 @@ from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.project_stores.enforceable import OutputUnderPermit
 from comity.steps.project_stores.stored_content import measure_loaded_value
 from comity.steps.python_api.assets import Asset
-from comity.steps.storage.interfaces import LAKE_TABLE, UNBOUND, MeasuredVersion
+from comity.steps.storage.interfaces import LAKE_TABLE_MEDIA_TYPE, UNBOUND, MeasuredVersion
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
-_NO_TABLE: Final = ("TableNotFoundError", "NoSuchTableError")
-_REBUILD: Final = (
+_TABLE_NOT_FOUND_ERRORS: Final = ("TableNotFoundError", "NoSuchTableError")
+_REBUILD_ADVICE: Final = (
     "To rebuild the table without its existing rows, have `save` overwrite it once, and set"
     ' write_mode="overwrite".'
 )
-_RETYPE: Final = (
-    f"{DROP_FIRST} Alternatively, have `save` replace the table's schema once, and set"
+_SCHEMA_CHANGE_ADVICE: Final = (
+    f"{DROP_TABLE_ADVICE} Alternatively, have `save` replace the table's schema once, and set"
     ' write_mode="overwrite_schema".'
 )
 
@@ -36,7 +36,7 @@ _RETYPE: Final = (
 def get_lake_snapshot(asset: Asset, loaded: object, *, as_loaded: bool = False) -> LakeSnapshot | None:
     """The snapshot of an asset's partition; None if `load` has returned another kind of table."""
     with translate_lake_errors():
-        return load_lake_snapshot(loaded, _build_partition_filter(asset), as_loaded=as_loaded)
+        return load_lake_snapshot(loaded, _build_partition_filter(asset), use_loaded_version=as_loaded)
 
 
 def _build_partition_filter(asset: Asset) -> dict[str, str]:
@@ -44,18 +44,18 @@ def _build_partition_filter(asset: Asset) -> dict[str, str]:
 
 
 def measure_lake_input(
-    lake: LakeSnapshot, recorded: str, again: Callable[[], LakeSnapshot | None]
+    lake: LakeSnapshot, recorded_media_type: str, get_new_snapshot: Callable[[], LakeSnapshot | None]
 ) -> tuple[MeasuredVersion, object]:
     """The content of an input, hashed as its record says. Its rows may come from a function, after the verification."""
     with translate_lake_errors():
-        if recorded and not recorded.startswith(LAKE_TABLE):
+        if recorded_media_type and not recorded_media_type.startswith(LAKE_TABLE_MEDIA_TYPE):
             return measure_loaded_value(lake.read_table())
         content = lake.measure_content()
 
     def read_rows() -> object:
         with translate_lake_errors():
             table = lake.read_table()
-            if not lake.has_same_content(again()):
+            if not lake.has_same_content(get_new_snapshot()):
                 raise build_unwritable_error(
                     "content_changed",
                     f"Comity detected a change to {lake.name} while reading it. Run the step again.",
@@ -65,17 +65,17 @@ def measure_lake_input(
     return content, read_rows
 
 
-def may_be_lake_table(course: StepLifecycle, asset: Asset) -> bool:
+def may_be_lake_table(lifecycle: StepLifecycle, asset: Asset) -> bool:
     """Whether `load` is called before the work. That may be costly, so other stores are spared it if possible."""
     if is_lake_library_imported() or asset.merge_on or asset.partition_column or asset.write_mode != "append":
         return True
     if not can_import_lake_library():
         return False
     # `load` itself may import the library.
-    recorded = compare_with_record(
-        course, course.require_permitted_output(asset.name, asset.partition), UNBOUND
+    recorded_media_type = compare_with_record(
+        lifecycle, lifecycle.require_permitted_output(asset.name, asset.partition), UNBOUND
     ).media_type
-    return not recorded or recorded.startswith(LAKE_TABLE)
+    return not recorded_media_type or recorded_media_type.startswith(LAKE_TABLE_MEDIA_TYPE)
 
 
 def build_not_inspected_error(lake: LakeSnapshot, asset: str) -> UnwritableError:
@@ -86,26 +86,38 @@ def build_not_inspected_error(lake: LakeSnapshot, asset: str) -> UnwritableError
     return build_unwritable_error("output_not_bound", problem, asset=asset)
 
 
-def prepare_lake_output(course: StepLifecycle, asset: Asset, load: Callable[[], object]) -> LakeOutput | None:
+def prepare_lake_output(
+    lifecycle: StepLifecycle, asset: Asset, load: Callable[[], object]
+) -> LakeOutput | None:
     """An output whose table has passed the check before the work; None if `load` shows no lake table."""
     lake = None
     try:
         loaded = load()
     except Exception as exc:  # noqa: BLE001  # the caller's own code may raise anything
-        if type(exc).__name__ not in _NO_TABLE:
+        if type(exc).__name__ not in _TABLE_NOT_FOUND_ERRORS:
             return None
-        if type(exc).__name__ == _NO_TABLE[0]:
+        if type(exc).__name__ == _TABLE_NOT_FOUND_ERRORS[0]:
             import_deltalake()
     else:
         if (lake := get_lake_snapshot(asset, loaded)) is None:
             return None
-    held = OutputUnderPermit(
-        course.answer, course.require_permitted_output(asset.name, asset.partition), asset.columns or (), None
+    output_permit = OutputUnderPermit(
+        lifecycle.response,
+        lifecycle.require_permitted_output(asset.name, asset.partition),
+        asset.columns or (),
+        None,
     )
-    output = LakeOutput(course, held, lambda: lake, where=_build_partition_filter(asset))
+    output = LakeOutput(lifecycle, output_permit, lambda: lake, where=_build_partition_filter(asset))
     columns = tuple(filter(None, [asset.partition_column]))
-    is_whole = asset.write_mode == "overwrite_schema"
+    replaces_schema = asset.write_mode == "overwrite_schema"
     output.validate_before_write(
-        WriteMode(_REBUILD, _RETYPE, asset.write_mode == "append", is_whole, tuple(asset.merge_on), columns)
+        WriteMode(
+            _REBUILD_ADVICE,
+            _SCHEMA_CHANGE_ADVICE,
+            asset.write_mode == "append",
+            replaces_schema,
+            tuple(asset.merge_on),
+            columns,
+        )
     )
     return output

@@ -32,11 +32,11 @@ class AssetLocation(ABC):
         is_callers: whether the caller's functions `load` and `save` reach it.
     """
 
-    is_callers = False
+    uses_load_and_save = False
 
     def __init__(self, asset: Asset) -> None:
         self.asset, self.name = asset, escape_asset_name(asset.name)
-        self.is_partners = has_member_prefix(asset.name)
+        self.is_partner_asset = has_member_prefix(asset.name)
 
     @property
     def store(self) -> Store | None:
@@ -44,7 +44,7 @@ class AssetLocation(ABC):
         return None
 
     @abstractmethod
-    def to_input_asset(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
+    def to_input_asset(self, lifecycle: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
         """The asset, to be found and verified. Unless the block `loads` it, its rows may stay where they are."""
 
     @abstractmethod
@@ -52,7 +52,7 @@ class AssetLocation(ABC):
         """The table that was found, of Arrow or of pandas."""
 
     def read_spark_frame(self, read_version: Callable[[], StoredVersion[Any]]) -> Any:
-        """The table as a data frame of Spark. `read_version` verifies it.
+        """The table as a data frame of Spark. `find_permitted_partition` verifies it.
 
         Raises: ConfigError: Spark does not have it.
         """
@@ -62,47 +62,51 @@ class AssetLocation(ABC):
             " function that returns a Spark DataFrame."
         )
 
-    def require_writable(self, course: StepLifecycle) -> None:  # noqa: B027  # most places have room
+    def require_writable(self, lifecycle: StepLifecycle) -> None:  # noqa: B027  # most places have room
         """Check before the work that the output could be kept."""
 
-    def begin_output(self, course: StepLifecycle) -> None:  # noqa: B027  # most places need nothing
+    def begin_output(self, lifecycle: StepLifecycle) -> None:  # noqa: B027  # most places need nothing
         """Check before the work, when the permit has its keys and lists, that the output could be kept."""
 
-    def require_no_isolation(self, course: StepLifecycle, writer: str) -> None:
+    def require_no_isolation(self, lifecycle: StepLifecycle, writer: str) -> None:
         """Raises: WriteRefused: the output has to be kept apart from production's, and its writer cannot do that."""
-        if get_output_folder(course.answer) != IN_PLACE:
+        if get_output_folder(lifecycle.response) != IN_PLACE:
             text = (
-                f"{self.name} is being materialized in {get_output_folder(course.answer)}, but {writer} would"
+                f"{self.name} is being materialized in {get_output_folder(lifecycle.response)}, but {writer} would"
                 " overwrite production data. For this run, store the asset with comity.Files or"
                 " comity.DuckDB instead."
             )
             raise WriteRefused(
-                text, [CodedReason("preview_not_apart", {"realm": course.answer.apart})], course.answer
+                text,
+                [CodedReason("preview_not_apart", {"realm": lifecycle.response.apart})],
+                lifecycle.response,
             )
 
     def validate_output_value(self, value: object) -> object:
         """A value that the block writes, as `write` takes it. Raises: UnwritableError: it is no table."""
         if isinstance(value, WrittenFile):
-            form = "csv" if Path(value.path).suffix.lower() == ".csv" else "parquet"
-            if isinstance(self.store, Files) and (self.store.file_format == "csv" or form == "parquet"):
+            file_format = "csv" if Path(value.path).suffix.lower() == ".csv" else "parquet"
+            if isinstance(self.store, Files) and (
+                self.store.file_format == "csv" or file_format == "parquet"
+            ):
                 return value
-            return Files(Path(value.path).parent, format=form).read_written_table(value)
+            return Files(Path(value.path).parent, format=file_format).read_written_table(value)
         if self.store is not None and self.store.is_written_table(value):
             return value
         return require_table(value, "The value passed to write()")
 
     @abstractmethod
-    def write(self, course: StepLifecycle, table: object) -> None:
+    def write(self, lifecycle: StepLifecycle, table: object) -> None:
         """Take the permitted part of a table. No reader sees it yet, and later changes of the table do not reach it."""
 
-    def verify(self, course: StepLifecycle) -> NewVersion | None:
+    def verify(self, lifecycle: StepLifecycle) -> NewVersion | None:
         """Check what was written, before any output is committed. Returns the version if it has a problem."""
-        if course.has_permit:
-            course.require_code_unchanged()
+        if lifecycle.has_permit:
+            lifecycle.require_code_unchanged()
         return None
 
     @abstractmethod
-    def commit(self, course: StepLifecycle) -> NewVersion | None:
+    def commit(self, lifecycle: StepLifecycle) -> NewVersion | None:
         """Have what was written recorded, and put it in place. Returns None if no policy covers it."""
 
     @abstractmethod
@@ -110,12 +114,14 @@ class AssetLocation(ABC):
         """Forget what was written. A version that the node may have recorded stays for the next process."""
 
 
-def require_table(value: object, what: str) -> object:
+def require_table(value: object, description: str) -> object:
     """Raises: UnwritableError: the value is no table that this process can hold."""
     if isinstance(value, pd.Series):
         return pd.DataFrame(value)
     if not is_table_source(value) or is_spark_class(type(value)):
-        message = f"{what} must be a pandas, Polars, Arrow, or DuckDB table, got {type(value).__name__}."
+        message = (
+            f"{description} must be a pandas, Polars, Arrow, or DuckDB table, got {type(value).__name__}."
+        )
         if is_spark_class(type(value)):
             message += (
                 " For a Spark batch DataFrame, specify table=, or load= and save=. For pandas-on-Spark,"

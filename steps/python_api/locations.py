@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from comity.node.client import CodedReason
-from comity.node.client.local_node import OUTSIDE, REALM, LocalNode
+from comity.node.client.local_node import EXTERNAL_DOMAIN, LOCAL_ENVIRONMENT, LocalNode
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import has_member_prefix
 from comity.steps.lifecycle.errors import WriteRefused, build_input_missing_error
@@ -48,38 +48,38 @@ class StoreLocation(AssetLocation):
     def store(self) -> Store:
         return self._store
 
-    def to_input_asset(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
-        del course, loads
-        return self._store.get_input_asset(self.name, self.asset.slot.path, partners=self.is_partners)
+    def to_input_asset(self, lifecycle: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
+        del lifecycle, loads
+        return self._store.get_input_asset(self.name, self.asset.slot.path, partners=self.is_partner_asset)
 
     def parse_version(self, version: StoredVersion[Any]) -> object:
-        return self._store.parse_version(version, partners=self.is_partners)
+        return self._store.parse_version(version, partners=self.is_partner_asset)
 
-    def require_writable(self, course: StepLifecycle) -> None:
-        course.require_writable_store(self._store, [self.asset.slot])
+    def require_writable(self, lifecycle: StepLifecycle) -> None:
+        lifecycle.require_writable_store(self._store, [self.asset.slot])
 
-    def write(self, course: StepLifecycle, table: object) -> None:
-        if not course.has_permit:
-            taken = (
+    def write(self, lifecycle: StepLifecycle, table: object) -> None:
+        if not lifecycle.has_permit:
+            table_copy = (
                 table
                 if self._store.is_written_table(table)
                 else convert_to_kind(snapshot_table(table), get_default_table_kind(table))
             )
-            self._ungoverned = self._store.prepare_ungoverned(taken)
+            self._ungoverned = self._store.prepare_ungoverned(table_copy)
             return
         declared = DeclaredColumns(subject=self.asset.subject)
-        self._output = StagedOutput(course, self._store, {self.asset.slot: table}, lambda _: declared)
+        self._output = StagedOutput(lifecycle, self._store, {self.asset.slot: table}, lambda _: declared)
         self._output.prepare_result()
 
-    def verify(self, course: StepLifecycle) -> NewVersion | None:
-        del course
+    def verify(self, lifecycle: StepLifecycle) -> NewVersion | None:
+        del lifecycle
         if self._output is None:
             return None
         self._output.check()
         return next((version for version in self._output.versions if version.problem is not None), None)
 
-    def commit(self, course: StepLifecycle) -> NewVersion | None:
-        del course
+    def commit(self, lifecycle: StepLifecycle) -> NewVersion | None:
+        del lifecycle
         if self._output is None:
             with self._store.primary_storage.open_batch() as storage:
                 storage.put_ungoverned(self.asset.slot, self._ungoverned)
@@ -101,19 +101,19 @@ class PartnerNodeLocation(AssetLocation):
         super().__init__(asset)
         self._files = limits if isinstance(limits, Files) else Files(DEFAULT_STORE)
 
-    def to_input_asset(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
+    def to_input_asset(self, lifecycle: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
         del loads
-        return course.open_shared_input(self.name, [self.asset.partition], self._files.partner_bytes_max)
+        return lifecycle.open_shared_input(self.name, [self.asset.partition], self._files.partner_bytes_max)
 
     def parse_version(self, version: StoredVersion[Any]) -> object:
         return self._files.parse_version(version, partners=True)
 
-    def write(self, course: StepLifecycle, table: object) -> None:
-        del course, table
+    def write(self, lifecycle: StepLifecycle, table: object) -> None:
+        del lifecycle, table
         raise ConfigError(f"Cannot write {self.name}, because it is a partner's asset.")
 
-    def commit(self, course: StepLifecycle) -> NewVersion | None:
-        del course
+    def commit(self, lifecycle: StepLifecycle) -> NewVersion | None:
+        del lifecycle
         raise ConfigError(f"Cannot write {self.name}, because it is a partner's asset.")
 
     def discard_output(self) -> None:
@@ -143,28 +143,28 @@ def resolve_locations(
     if isinstance(node, LocalNode) and node.ruled:
         from comity.steps.python_api.unstaged_locations import LocalNodeLocation
 
-        reading = [_resolve_local_node_input(asset, default, node) for asset in inputs]
+        input_locations = [_resolve_local_node_input(asset, default, node) for asset in inputs]
         if tables := [output.table for output in outputs if output.table is not None]:
             text = (
                 "A local node that enforces a policy stores all results in its own directory. It cannot"
                 f" write to {tables[0]}, which may contain production data."
             )
-            raise WriteRefused(text, [CodedReason("preview_not_apart", {"realm": REALM})])
-        return reading, [LocalNodeLocation(asset, node.data_dir) for asset in outputs]
-    reading = [_resolve_input_location(asset, default, node) for asset in inputs]
-    return reading, [_create_location(asset, default, inputs) for asset in outputs]
+            raise WriteRefused(text, [CodedReason("preview_not_apart", {"realm": LOCAL_ENVIRONMENT})])
+        return input_locations, [LocalNodeLocation(asset, node.data_dir) for asset in outputs]
+    input_locations = [_resolve_input_location(asset, default, node) for asset in inputs]
+    return input_locations, [_create_location(asset, default, inputs) for asset in outputs]
 
 
 def _resolve_input_location(asset: Asset, default: Store, node: NodeLocation | None) -> AssetLocation:
-    place = _create_location(asset, default)
-    if not place.is_partners or place.store is None:
-        return place
-    if place.store.has_location_for(asset.name):
-        return place
+    location = _create_location(asset, default)
+    if not location.is_partner_asset or location.store is None:
+        return location
+    if location.store.has_location_for(asset.name):
+        return location
     # The step reads the list again, and reports if it cannot.
     with suppress(ConfigError):
-        place.is_partners = not is_own_asset(asset.name, read_governed_assets(node))
-    return PartnerNodeLocation(asset, place.store) if place.is_partners else place
+        location.is_partner_asset = not is_own_asset(asset.name, read_governed_assets(node))
+    return PartnerNodeLocation(asset, location.store) if location.is_partner_asset else location
 
 
 def _create_location(asset: Asset, default: Store, inputs: Sequence[Asset] = ()) -> AssetLocation:
@@ -184,7 +184,7 @@ def _resolve_local_node_input(asset: Asset, default: Store, node: LocalNode) -> 
     from comity.steps.python_api.unstaged_locations import LocalNodeLocation
 
     if has_member_prefix(asset.name):
-        samples = [node.samples_dir / f"{asset.name}.{form}" for form in FORMATS]
+        samples = [node.samples_dir / f"{asset.name}.{file_format}" for file_format in FORMATS]
         sample = next((file for file in samples if file.is_file()), None)
         if sample is None:
             text = (
@@ -193,15 +193,15 @@ def _resolve_local_node_input(asset: Asset, default: Store, node: LocalNode) -> 
                 " with the same name)."
             )
             raise build_input_missing_error(text, asset.name)
-        place = _create_location(Asset(asset.name, partition=asset.partition, file=sample), default)
-    elif (place := LocalNodeLocation(asset, node.data_dir)).file.is_file():
-        return place
+        location = _create_location(Asset(asset.name, partition=asset.partition, file=sample), default)
+    elif (location := LocalNodeLocation(asset, node.data_dir)).file.is_file():
+        return location
     else:
-        place = _create_location(asset, default)
+        location = _create_location(asset, default)
     log.warning(
         "Comity: %s was not produced under the local node, so it is read without verification, and no data"
         " classes are inherited from it.",
         asset.name,
     )
-    place.name, place.is_partners = f"{OUTSIDE}/{place.name}", False
-    return place
+    location.name, location.is_partner_asset = f"{EXTERNAL_DOMAIN}/{location.name}", False
+    return location

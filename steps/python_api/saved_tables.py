@@ -31,22 +31,24 @@ class SavedTable(SavedOutput):
         look: Callable[[StepLifecycle, OutputUnderPermit, ValueSummary], MeasuredVersion],
     ) -> None:
         super().__init__(course, [asset.slot], table)
-        self._asset, self._look = asset, look
+        self._asset, self._verify_stored = asset, look
 
     def apply_permit(self) -> None:
         asset, (permitted,) = self._asset, self.permitted
-        self.held = OutputUnderPermit(self.course.answer, permitted, asset.columns or (), asset.load)
+        self.under_permit = OutputUnderPermit(
+            self.lifecycle.response, permitted, asset.columns or (), asset.load
+        )
         if is_spark_batch_frame(self.value):
-            self.value, self.given = restrict_for_store(
-                self.value, [permitted], self.held, lambda _: None, had_data=True
+            self.value, self.value_summary = restrict_for_store(
+                self.value, [permitted], self.under_permit, lambda _: None, had_data=True
             )
             if asset.subject:
                 self.value, self.subjects = spark_frames.collect_frame_subjects(
                     self.value, asset.subject, {asset.partition: {}}
                 )
             return
-        kept = restrict_table(self.value, permitted)
-        table = snapshot_table(collect_table(kept.table))
+        restricted_table = restrict_table(self.value, permitted)
+        table = snapshot_table(collect_table(restricted_table.table))
         require_within_permit(wrap_arrow_table(table), permitted)
         if asset.subject:
             self.subjects = {
@@ -56,8 +58,8 @@ class SavedTable(SavedOutput):
             convert_to_kind(table, get_default_table_kind(self.value)),
             count_distinct_filter_values(table, permitted),
         )
-        self.given = ValueSummary(
-            replace(kept, table=None),
+        self.value_summary = ValueSummary(
+            replace(restricted_table, table=None),
             table.column_names,
             len(table),
             had_data=True,
@@ -66,8 +68,8 @@ class SavedTable(SavedOutput):
         )
         self.upload_shared_files(lambda _: table)
 
-    def measure_partition(self, held: OutputUnderPermit) -> MeasuredVersion:
-        return self._look(self.course, held, self.given or ValueSummary())
+    def measure_partition(self, under_permit: OutputUnderPermit) -> MeasuredVersion:
+        return self._verify_stored(self.lifecycle, under_permit, self.value_summary or ValueSummary())
 
     def may_have_older_rows(self) -> bool:
-        return self.given is None or not self.given.is_counted
+        return self.value_summary is None or not self.value_summary.is_counted

@@ -23,13 +23,13 @@ from comity.node.client import (
     StepResponse,
 )
 from comity.node.client.export_detection import detect_export
-from comity.node.client.local_node import OUTSIDE, LocalNode, is_listening
+from comity.node.client.local_node import EXTERNAL_DOMAIN, LocalNode, is_listening
 from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.errors import ConfigError
 from comity.steps.enforcement.column_names import find_replaced_columns
 from comity.steps.evidence.caller import attach_step_source, measure_running_code
 from comity.steps.evidence.direct_writes import find_direct_writes_in_block
-from comity.steps.evidence.measurement import CELLS, CodeMeasurement, measure_context
+from comity.steps.evidence.measurement import NOTEBOOK_CELLS, CodeMeasurement, measure_context
 from comity.steps.lifecycle import permit_requests
 from comity.steps.lifecycle.errors import (
     ReadRefused,
@@ -79,7 +79,7 @@ if TYPE_CHECKING:
     import pandas as pd
 
 ORCHESTRATOR: Final = "comity-step"
-_RUN_AGAIN: Final = (
+_RETRY_ADVICE: Final = (
     "Once that requirement is met, run the step again. An approval is valid only for the same step of the"
     " same job, with the same code and inputs."
 )
@@ -165,24 +165,26 @@ def step(  # noqa: PLR0913  # every option has a default; nobody gives them by p
     require_string_list("purpose, name, job, run, and revision", [purpose, name, job, run or "", revision])
     caller = sys._getframe(1)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     code = measure_running_code(caller, code_root)
-    node = resolve_project_node(home, code.root, notebook=isinstance(caller.f_globals.get(CELLS), list))
-    reading, writing = resolve_locations(
+    node = resolve_project_node(
+        home, code.root, notebook=isinstance(caller.f_globals.get(NOTEBOOK_CELLS), list)
+    )
+    input_locations, output_locations = resolve_locations(
         parse_assets(inputs, "inputs"), parse_assets(outputs, "outputs"), store, node
     )
-    form = StepRequest(
+    request = StepRequest(
         orchestrator=ORCHESTRATOR,
         run=run or str(uuid.uuid4()),
-        step=name or (writing or reading)[0].asset.name,
+        step=name or (output_locations or input_locations)[0].asset.name,
         job=job or Path(str(caller.f_globals.get("__file__", "notebook"))).stem,
         code=code.digest,
-        outputs=[_build_output_spec(place) for place in writing],
-        inputs=[InputSpec(place.name, place.asset.partition) for place in reading],
+        outputs=[_build_output_spec(location) for location in output_locations],
+        inputs=[InputSpec(location.name, location.asset.partition) for location in input_locations],
         revision=revision,
         purpose=purpose,
         together=True,
     )
-    form, code = attach_step_source(_attach_authorization(form, credential, ticket, node), code, caller)
-    return _run_governed_block(form, code, node, wait_max_s, reading, writing)
+    request, code = attach_step_source(_attach_authorization(request, credential, ticket, node), code, caller)
+    return _run_governed_block(request, code, node, wait_max_s, input_locations, output_locations)
 
 
 class Step:
@@ -201,7 +203,7 @@ class Step:
     def __init__(
         self, course: StepLifecycle, inputs: Sequence[AssetLocation], outputs: Sequence[AssetLocation]
     ) -> None:
-        self._course, self._inputs, self._outputs = course, inputs, outputs
+        self._lifecycle, self._inputs, self._outputs = course, inputs, outputs
         self._written: dict[int, AssetLocation] = {}
         self._columns_read: dict[str, set[str]] = {}
         self._is_open = True
@@ -214,17 +216,17 @@ class Step:
         A step is `ungoverned` if no policy is enforced for any of its inputs or outputs. In that case, its outputs are
         written in full and have no records. For any other outcome, every output is recorded.
         """
-        return self._course.answer.outcome
+        return self._lifecycle.response.outcome
 
     @property
     def causes(self) -> list[CodedReason]:
         """The reasons why the outcome is `restrict`."""
-        return list(self._course.answer.causes)
+        return list(self._lifecycle.response.causes)
 
     @property
     def intent(self) -> str:
         """The ID of the step's intent, which you can pass to `comity why`. Empty if the step is `ungoverned`."""
-        return self._course.answer.intent
+        return self._lifecycle.response.intent
 
     @overload
     def read(
@@ -263,30 +265,38 @@ class Step:
         if isinstance(kind, type) and is_spark_frame_class(kind):
             return self._read_spark_frame(asset, partition, columns)
         table_kind = PANDAS if kind is None else RequestedTableType.from_annotation(kind, None).kind
-        wanted = RequestedTableType(table_kind, by_partition=False, columns=columns)
-        if wanted.kind is None or isinstance(columns, str):
+        requested_type = RequestedTableType(table_kind, by_partition=False, columns=columns)
+        if requested_type.kind is None or isinstance(columns, str):
             raise ConfigError(
                 "read() expects `kind` to be a pandas, Polars, Arrow, or DuckDB table class, and `columns`"
                 " to be a list."
             )
-        places = self._find_locations(self._inputs, "inputs", asset, partition)
-        with _translate_errors(ReadRefused, f"Cannot read {asset}", self._course):
+        locations = self._find_locations(self._inputs, "inputs", asset, partition)
+        with _translate_errors(ReadRefused, f"Cannot read {asset}", self._lifecycle):
             tables: list[Any] = [
-                place.parse_version(self._read_input_version(place, loads=True)) for place in places
+                location.parse_version(self._read_input_version(location, loads=True))
+                for location in locations
             ]
             names = self._columns_read.setdefault(asset, set())
             for part in tables:
                 names.update(getattr(part, "column_names", None) or part.columns)
-            table = wanted.convert_table(tables[0]) if len(tables) == 1 else wanted.combine_partitions(tables)
-            self._course.track_loaded_input(
-                places[0].name, table, (partition, tuple(() if columns is None else columns))
+            table = (
+                requested_type.convert_table(tables[0])
+                if len(tables) == 1
+                else requested_type.combine_partitions(tables)
             )
-            return disable_disk_spill(table) if self._course.has_sealed_data else table
+            self._lifecycle.track_loaded_input(
+                locations[0].name, table, (partition, tuple(() if columns is None else columns))
+            )
+            return disable_disk_spill(table) if self._lifecycle.has_sealed_data else table
 
     def _read_spark_frame(self, asset: str, partition: str | None, columns: Sequence[str] | None) -> object:
-        places = self._find_locations(self._inputs, "inputs", asset, partition)
-        with _translate_errors(ReadRefused, f"Cannot read {asset}", self._course):
-            frames = [place.read_spark_frame(partial(self._read_input_version, place)) for place in places]
+        locations = self._find_locations(self._inputs, "inputs", asset, partition)
+        with _translate_errors(ReadRefused, f"Cannot read {asset}", self._lifecycle):
+            frames = [
+                location.read_spark_frame(partial(self._read_input_version, location))
+                for location in locations
+            ]
         frame = reduce(lambda one, other: one.unionByName(other), frames)
         self._columns_read.setdefault(asset, set()).update(frame.columns)
         if columns is None:
@@ -309,32 +319,32 @@ class Step:
             WriteRefused: The table can't be made to comply with the permit, or the store rejected it.
             ConfigError: `asset` is not an output of the step, or `classes` or `sources` refers to a missing column.
         """
-        place, *others = self._find_locations(self._outputs, "outputs", asset, partition)
+        location, *others = self._find_locations(self._outputs, "outputs", asset, partition)
         if others:
             raise ConfigError(
                 f"The step writes several partitions of {asset}. Specify one with partition=..."
             )
-        self._written.pop(id(place), None)
+        self._written.pop(id(location), None)
         has_read_all = len(self._columns_read) == len({source.asset.name for source in self._inputs})
-        read = set[str]().union(*self._columns_read.values()) if has_read_all else None
-        place.asset.validate_column_annotations(find_column_names(table), read)
-        with _translate_errors(WriteRefused, f"{asset} was not written", self._course):
-            place.discard_output()
-            place.write(self._course, place.validate_output_value(table))
-        if self._course.answer.in_audit_mode:
-            store = place.store
-            course = self._course
+        input_columns = set[str]().union(*self._columns_read.values()) if has_read_all else None
+        location.asset.validate_column_annotations(find_column_names(table), input_columns)
+        with _translate_errors(WriteRefused, f"{asset} was not written", self._lifecycle):
+            location.discard_output()
+            location.write(self._lifecycle, location.validate_output_value(table))
+        if self._lifecycle.response.in_audit_mode:
+            store = location.store
+            lifecycle = self._lifecycle
             report_audit_mode_output(
-                course.client,
-                course.form,
-                course.answer,
-                place.name,
+                lifecycle.client,
+                lifecycle.request,
+                lifecycle.response,
+                location.name,
                 lambda: store.resolve_written_tables(table) if store else table,
             )
-        self._written[id(place)] = place
+        self._written[id(location)] = location
 
     def _find_locations(
-        self, places: Sequence[AssetLocation], option: str, asset: object, partition: str | None
+        self, locations: Sequence[AssetLocation], option: str, asset: object, partition: str | None
     ) -> list[AssetLocation]:
         if not isinstance(asset, str):
             raise ConfigError(
@@ -342,157 +352,169 @@ class Step:
             )
         if not self._is_open:
             raise ConfigError(
-                f"The `with` block of step {self._course.name} has already exited. Call read() and write()"
+                f"The `with` block of step {self._lifecycle.name} has already exited. Call read() and write()"
                 " inside the block."
             )
-        named = [p for p in places if p.asset.name == asset and partition in (None, p.asset.partition)]
-        if not named:
-            wanted = f"partition {partition} of {asset}" if partition else asset
+        matches = [p for p in locations if p.asset.name == asset and partition in (None, p.asset.partition)]
+        if not matches:
+            description = f"partition {partition} of {asset}" if partition else asset
             raise ConfigError(
-                f"Step {self._course.name} does not list {wanted} in its {option}. Add it to {option}=[...]."
+                f"Step {self._lifecycle.name} does not list {description} in its {option}. Add it to {option}=[...]."
             )
-        return named
+        return matches
 
-    def _read_input_version(self, place: AssetLocation, *, loads: bool = False) -> StoredVersion[Any]:
+    def _read_input_version(self, location: AssetLocation, *, loads: bool = False) -> StoredVersion[Any]:
         """The version of an input, verified if a policy covers it."""
-        asset, partition = place.to_input_asset(self._course, loads=loads), place.asset.partition
+        asset, partition = location.to_input_asset(self._lifecycle, loads=loads), location.asset.partition
         try:
-            if not self._needs_verification(place):
+            if not self._needs_verification(location):
                 return asset.read_current(partition)
-            version = self._course.read_input(asset, partition)
+            version = self._lifecycle.read_input(asset, partition)
         except FileMissingError as exc:
             advice = " If the asset is stored elsewhere, specify its store with store=... or COMITY_STORE."
-            if place.is_partners and place.store is not None:
+            if location.is_partner_asset and location.store is not None:
                 advice = (
                     " If the partner shares it through their node, use a store without `exchange` for this"
                     " asset."
                 )
-            text = f"Cannot read {place.asset.name}: {as_sentence(exc)}{'' if place.asset.table else advice}"
-            raise build_input_missing_error(text, place.asset.name) from exc
+            text = f"Cannot read {location.asset.name}: {as_sentence(exc)}{'' if location.asset.table else advice}"
+            raise build_input_missing_error(text, location.asset.name) from exc
         except ReadRefused as exc:
-            is_other = exc.codes == ["content_changed"] and place.is_callers
+            may_be_hash_mismatch = exc.codes == ["content_changed"] and location.uses_load_and_save
             if not (
-                is_other and is_engine_table(self._course.fetch_recorded_media_type(place.name, partition))
+                may_be_hash_mismatch
+                and is_engine_table(self._lifecycle.fetch_recorded_media_type(location.name, partition))
             ):
                 raise
             advice = (
                 "The recorded content hash was computed inside a database or Spark. Specify"
                 " table=comity.Table(...) for the asset, or load it as a Spark DataFrame."
             )
-            raise ReadRefused(f"{as_sentence(exc)} {advice}", exc.causes, self._course.answer) from None
-        self._retry_partner_copies(place, version)
+            raise ReadRefused(f"{as_sentence(exc)} {advice}", exc.causes, self._lifecycle.response) from None
+        self._retry_partner_copies(location, version)
         return version
 
-    def _retry_partner_copies(self, place: AssetLocation, version: StoredVersion[Any]) -> None:
+    def _retry_partner_copies(self, location: AssetLocation, version: StoredVersion[Any]) -> None:
         """Retry the copies of an own input that were refused or have failed."""
-        store = place.store
-        if place.is_partners or not isinstance(store, Files) or not store.publish:
+        store = location.store
+        if location.is_partner_asset or not isinstance(store, Files) or not store.publish:
             return
-        client = self._course.client
+        client = self._lifecycle.client
         with contextlib.suppress(NodeError):
             member = client.get_governed_assets().member
-            copied = store.retry_pending_copies(lambda: client, member, place.asset.slot, version)
-            if copied.given is not None:
-                log.warning("Comity: %s", copied.given.format_warning())
-            for cause in copied.refused:
+            copied = store.retry_pending_copies(lambda: client, member, location.asset.slot, version)
+            if copied.wildcard is not None:
+                log.warning("Comity: %s", copied.wildcard.format_warning())
+            for cause in copied.refusal_causes:
                 log.warning(
-                    "Comity: %s was not copied to some or all partners: %s", place.name, cause.message
+                    "Comity: %s was not copied to some or all partners: %s", location.name, cause.message
                 )
 
-    def _needs_verification(self, place: AssetLocation) -> bool:
-        return place.is_partners or self._course.should_verify_input(place.name)
+    def _needs_verification(self, location: AssetLocation) -> bool:
+        return location.is_partner_asset or self._lifecycle.should_verify_input(location.name)
 
     def _prefetch_partner_inputs(self) -> None:
         """Have the writers of shared inputs give a first range. So the block does not run if one of them refuses."""
-        shared = [place for place in self._inputs if isinstance(place, PartnerNodeLocation)]
-        first = {place.name: place for place in sorted(shared, key=lambda p: p.asset.partition, reverse=True)}
-        for place in first.values():
-            with _translate_errors(ReadRefused, f"Cannot read {place.name}", self._course):
-                place.to_input_asset(self._course, loads=False)
+        shared = [location for location in self._inputs if isinstance(location, PartnerNodeLocation)]
+        first = {
+            location.name: location
+            for location in sorted(shared, key=lambda p: p.asset.partition, reverse=True)
+        }
+        for location in first.values():
+            with _translate_errors(ReadRefused, f"Cannot read {location.name}", self._lifecycle):
+                location.to_input_asset(self._lifecycle, loads=False)
 
     def _verify_engine_inputs(self) -> None:
         """Verify the inputs in engines. The block reads them with its own SQL."""
-        for place in self._inputs:
-            if place.asset.table is not None and self._needs_verification(place):
-                with _translate_errors(ReadRefused, f"Cannot verify {place.name}", self._course):
-                    self._read_input_version(place)
+        for location in self._inputs:
+            if location.asset.table is not None and self._needs_verification(location):
+                with _translate_errors(ReadRefused, f"Cannot verify {location.name}", self._lifecycle):
+                    self._read_input_version(location)
 
     def _verify_unread_inputs(self) -> None:
         """The records name every input, and the block may have opened one by itself."""
-        for place in self._inputs:
-            if (place.name, place.asset.partition) in self._course.reads:
+        for location in self._inputs:
+            if (location.name, location.asset.partition) in self._lifecycle.reads:
                 continue
-            if self._needs_verification(place):
-                with _translate_errors(ReadRefused, f"Cannot verify {place.name}", self._course):
-                    self._read_input_version(place)
+            if self._needs_verification(location):
+                with _translate_errors(ReadRefused, f"Cannot verify {location.name}", self._lifecycle):
+                    self._read_input_version(location)
 
     def _commit(self) -> None:
         """Check all outputs, and only then record them."""
         # A query may read a table that the block has written, so such tables are checked first.
         self._written = {id(out): out for out in self._outputs if out.asset.writes_itself} | self._written
-        course, written = self._course, list(self._written.values())
-        for place in self._outputs:
-            if id(place) not in self._written:
+        lifecycle, written = self._lifecycle, list(self._written.values())
+        for location in self._outputs:
+            if id(location) not in self._written:
                 log.warning(
-                    "Comity: The step did not write %s, so it is unchanged.", place.asset.slot.describe()
+                    "Comity: The step did not write %s, so it is unchanged.", location.asset.slot.describe()
                 )
-        if written and course.has_permit:
+        if written and lifecycle.has_permit:
             self._verify_unread_inputs()
-        for place in written:
-            with _translate_errors(WriteRefused, f"{place.name} was not written", course):
-                if place.verify(course) is not None:
+        for location in written:
+            with _translate_errors(WriteRefused, f"{location.name} was not written", lifecycle):
+                if location.verify(lifecycle) is not None:
                     # This records why the version is discarded, and raises the error.
-                    place.commit(course)
+                    location.commit(lifecycle)
         # A place that cannot stage is checked only once it has the table. No staged version is recorded before that.
-        for place in sorted(written, key=lambda place: place.store is not None):
+        for location in sorted(written, key=lambda location: location.store is not None):
             what = (
-                "was not written" if place.store is not None else "may have been stored, but was not recorded"
+                "was not written"
+                if location.store is not None
+                else "may have been stored, but was not recorded"
             )
-            if place.asset.table is not None:
-                what = "was not recorded" if place.asset.writes_itself else "was not written"
-            with _translate_errors(WriteRefused, f"{place.name} {what}", course):
-                version = place.commit(course)
+            if location.asset.table is not None:
+                what = "was not recorded" if location.asset.writes_itself else "was not written"
+            with _translate_errors(WriteRefused, f"{location.name} {what}", lifecycle):
+                version = location.commit(lifecycle)
             if version is not None:
-                self._report_version(place.asset, version)
+                self._report_version(location.asset, version)
 
     def _report_version(self, asset: Asset, version: NewVersion) -> None:
         """Note a recorded version, and warn of what differs from the table that the block wrote."""
-        course, kept, content = self._course, version.restricted, version.measured
-        sentences = [sentence for _, sentence in iter_withheld_log_messages(asset.name, [version])]
+        lifecycle, restricted_table, content = self._lifecycle, version.restricted, version.measured
+        messages = [message for _, message in iter_withheld_log_messages(asset.name, [version])]
         written = content.columns if content is not None else ()
-        sentences += [
+        messages += [
             f"The permit masks column {source} by name, but does not mask column {column}, which is derived"
             " from it."
             for column in set(asset.sources).intersection(written)
             - find_replaced_columns(written, version.permitted)
             for source in find_replaced_columns(asset.sources[column], version.permitted)
         ]
-        if version.became != "promoted":
-            way = course.answer.way_reason or f"the step runs in {course.answer.apart}"
-            sentences.append(f"The new version of {asset.name} does not replace the previous version: {way}")
+        if version.state != "promoted":
+            reason = lifecycle.response.way_reason or f"the step runs in {lifecycle.response.apart}"
+            messages.append(
+                f"The new version of {asset.name} does not replace the previous version: {reason}"
+            )
         if (copied := version.copied) is not None:
-            form = RefusalRequest(course.form.run, course.name, [asset.name], "")
-            sentences.append(copied.given.format_warning() if copied.given is not None else "")
-            sentences.append(report_refused_copies(course.client, form, [copied])[0])
-        for sentence in filter(None, sentences):
-            log.warning("Comity: %s", sentence)
+            request = RefusalRequest(lifecycle.request.run, lifecycle.name, [asset.name], "")
+            messages.append(copied.wildcard.format_warning() if copied.wildcard is not None else "")
+            messages.append(report_refused_copies(lifecycle.client, request, [copied])[0])
+        for message in filter(None, messages):
+            log.warning("Comity: %s", message)
         rows, columns = content.rows if content is not None else 0, tuple(written)
-        withheld = (tuple(kept.columns_withheld), kept.rows_withheld) if kept is not None else ((), 0)
+        withheld = (
+            (tuple(restricted_table.columns_withheld), restricted_table.rows_withheld)
+            if restricted_table is not None
+            else ((), 0)
+        )
         self.versions.append(
             Version(asset.name, asset.partition, version.actuation, rows, columns, *withheld)
         )
 
     def _close(self) -> None:
         self._is_open = False
-        for place in self._outputs:
+        for location in self._outputs:
             # The next writer deletes a staged version that the disk does not let go now.
             with contextlib.suppress(FileError):
-                place.discard_output()
+                location.discard_output()
 
 
 @contextlib.contextmanager
 def _run_governed_block(
-    form: StepRequest,
+    request: StepRequest,
     code: CodeMeasurement,
     node: NodeLocation | None,
     wait_max_s: float,
@@ -502,70 +524,72 @@ def _run_governed_block(
     """Take a block through the course of a step."""
     # The frame with the `with` statement. The one in between is contextlib's.
     scan = cache(partial(find_direct_writes_in_block, sys._getframe(2)))  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-    course = _request_permit(form, code, node, wait_max_s, [*inputs, *outputs])
-    block = Step(course, inputs, outputs)
+    lifecycle = _request_permit(request, code, node, wait_max_s, [*inputs, *outputs])
+    block = Step(lifecycle, inputs, outputs)
     try:
         block._prefetch_partner_inputs()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-        if causes := [cause for output in course.answer.left_out for cause in output.causes]:
+        if causes := [cause for output in lifecycle.response.left_out for cause in output.causes]:
             # The permit is for the other outputs, and a block cannot leave one out.
             raise StepRefused(
-                f"Step {form.step} was refused: {permit_requests.format_reasons(causes)}.",
+                f"Step {request.step} was refused: {permit_requests.format_reasons(causes)}.",
                 causes,
-                course.answer,
+                lifecycle.response,
             )
-        permitted = course.require_all_outputs_permitted()
-        for place in outputs:
-            with _translate_errors(WriteRefused, f"Cannot materialize {place.name}", course):
-                place.require_writable(course)
+        permitted = lifecycle.require_all_outputs_permitted()
+        for location in outputs:
+            with _translate_errors(WriteRefused, f"Cannot materialize {location.name}", lifecycle):
+                location.require_writable(lifecycle)
         block._verify_engine_inputs()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         if permitted:
-            course.start(permitted, has_read=bool(course.reads))
-            for place in outputs:
-                with _translate_errors(WriteRefused, f"Cannot materialize {place.name}", course):
-                    place.begin_output(course)
-        course.client.enable_retries(log.warning)
+            lifecycle.start(permitted, has_read=bool(lifecycle.reads))
+            for location in outputs:
+                with _translate_errors(WriteRefused, f"Cannot materialize {location.name}", lifecycle):
+                    location.begin_output(lifecycle)
+        lifecycle.client.enable_retries(log.warning)
         for output in permitted:
-            course.exports.warn_about_direct_writes(output, scan)
-            course.exports.warn_if_undeclared_export(output, scan)
+            lifecycle.exports.warn_about_direct_writes(output, scan)
+            lifecycle.exports.warn_if_undeclared_export(output, scan)
         yield block
-        with mark_errors_after_append(course):
+        with mark_errors_after_append(lifecycle):
             block._commit()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     except StepError as exc:
-        course.report_failure(exc.codes)
-        course.exports.report_blocking_personal_columns(exc.causes)
+        lifecycle.report_failure(exc.codes)
+        lifecycle.exports.report_blocking_personal_columns(exc.causes)
         if exc.is_local:
-            course.report_stop(f"Comity: {exc}", exc.codes)
+            lifecycle.report_stop(f"Comity: {exc}", exc.codes)
         raise
     except BaseException as exc:
         if isinstance(exc, SystemExit):
             log.warning(
                 "Comity: SystemExit was raised inside the `with` block of step %s, so nothing was recorded.",
-                form.step,
+                request.step,
             )
-        course.report_failure()
-        course.annotate_error(exc, form.step)
+        lifecycle.report_failure()
+        lifecycle.annotate_error(exc, request.step)
         raise
     finally:
         block._close()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 def _request_permit(
-    form: StepRequest,
+    request: StepRequest,
     code: CodeMeasurement,
     node: NodeLocation | None,
     wait_max_s: float,
-    places: Sequence[AssetLocation],
+    locations: Sequence[AssetLocation],
 ) -> StepLifecycle:
     """Ask the node. Raises: StepError: the work may not be done. ConfigError: the name of an asset is wrong."""
-    began, wait_s = (
+    start_time, wait_s = (
         time.monotonic(),
         min(wait_max_s, permit_requests.WAIT_SLICE_S) or permit_requests.FIRST_WAIT_S,
     )
-    form = replace(form, context=measure_context(code), wait_s=wait_s)
+    request = replace(request, context=measure_context(code), wait_s=wait_s)
 
-    def log_waiting(answer: StepResponse, needs: str, left_s: float) -> None:
+    def log_waiting(response: StepResponse, needs: str, remaining_s: float) -> None:
         text = "Comity: Step %s is waiting up to %.0f s for %s (intent %s)."
-        log.warning(text, form.step, left_s, needs, answer.intent[: permit_requests.INTENT_SHOWN])
+        log.warning(
+            text, request.step, remaining_s, needs, response.intent[: permit_requests.INTENT_ID_CHARS]
+        )
 
     if isinstance(node, LocalNode) and not is_listening(node.home):
         log.warning("Comity: %s", node.format_startup_message())
@@ -575,33 +599,35 @@ def _request_permit(
         client = RetryingClient(create_node_client(node), max(wait_max_s, NODE_WAIT_S_MIN), say=log.warning)
         governed = read_governed_assets(node)
     except ConfigError as exc:
-        raise build_node_unavailable_error(f"Cannot get a decision for step {form.step}", exc) from exc
-    for number, place in enumerate(places):
-        asset, store, is_input = place.asset, place.store, number < len(form.inputs)
-        if problem := explain_invalid_asset_name(place.name, governed):
+        raise build_node_unavailable_error(f"Cannot get a decision for step {request.step}", exc) from exc
+    for number, location in enumerate(locations):
+        asset, store, is_input = location.asset, location.store, number < len(request.inputs)
+        if problem := explain_invalid_asset_name(location.name, governed):
             raise ConfigError(problem)
         # A local node's samples and its inputs from outside have other names than their records.
-        if isinstance(store, NamedFileStore) and not place.name.startswith(OUTSIDE):
+        if isinstance(store, NamedFileStore) and not location.name.startswith(EXTERNAL_DOMAIN):
             problem = explain_file_asset_mismatch(
                 asset.name, asset.partition, store.file, governed, is_input=is_input
             )
         if problem:
             raise ConfigError(f"Cannot use {asset.file} for {asset.slot.describe()}: {problem}")
-    if causes := find_foreign_output_causes([output.asset for output in form.outputs], governed):
-        raise StepRefused(f"Step {form.step} was refused: {permit_requests.format_reasons(causes)}.", causes)
-    try:
-        answer = permit_requests.request_decision(client, form, wait_max_s, log_waiting, code.root)
-    except NodeError as exc:
-        raise permit_requests.build_submission_error(form.step, exc) from exc
-    if answer.outcome not in permit_requests.GOES_AHEAD:
-        raise permit_requests.build_not_permitted_error(
-            form.step, answer, time.monotonic() - began, _RUN_AGAIN
+    if causes := find_foreign_output_causes([output.asset for output in request.outputs], governed):
+        raise StepRefused(
+            f"Step {request.step} was refused: {permit_requests.format_reasons(causes)}.", causes
         )
-    return StepLifecycle(client, form, answer, code, wait_max_s=wait_max_s)
+    try:
+        response = permit_requests.request_decision(client, request, wait_max_s, log_waiting, code.root)
+    except NodeError as exc:
+        raise permit_requests.build_submission_error(request.step, exc) from exc
+    if response.outcome not in permit_requests.RUNNABLE_OUTCOMES:
+        raise permit_requests.build_not_permitted_error(
+            request.step, response, time.monotonic() - start_time, _RETRY_ADVICE
+        )
+    return StepLifecycle(client, request, response, code, wait_max_s=wait_max_s)
 
 
 @contextlib.contextmanager
-def _translate_errors(kind: type[StepRefused], what: str, course: StepLifecycle) -> Generator[None]:
+def _translate_errors(kind: type[StepRefused], what: str, lifecycle: StepLifecycle) -> Generator[None]:
     """As `refusing`. A version stays recorded if its copy for partners fails."""
     try:
         yield
@@ -611,42 +637,42 @@ def _translate_errors(kind: type[StepRefused], what: str, course: StepLifecycle)
         ) from exc
     except Exception:
         # A second intent may have replaced the answer meanwhile.
-        with translate_store_errors(kind, what, course.answer):
+        with translate_store_errors(kind, what, lifecycle.response):
             raise
 
 
 def _attach_authorization(
-    form: StepRequest, credential: str, ticket: Path | str | None, node: NodeLocation | None
+    request: StepRequest, credential: str, ticket: Path | str | None, node: NodeLocation | None
 ) -> StepRequest:
     if credential and ticket is not None:
         raise ConfigError("A step accepts either an automation `credential` or a `ticket`, not both.")
     credential, requester = resolve_requester(credential, None, ticket, node)
-    facts = TicketFacts(form.run, form.job, (), (), form.purpose)
+    facts = TicketFacts(request.run, request.job, (), (), request.purpose)
     credential, signed = select_credential_or_ticket(
         credential, encode_ticket(requester.sign_ticket(facts)) if requester else ""
     )
-    return replace(form, credential=credential, ticket=signed)
+    return replace(request, credential=credential, ticket=signed)
 
 
-def _describe_export_indicator(place: AssetLocation) -> str:
-    store = place.store
+def _describe_export_indicator(location: AssetLocation) -> str:
+    store = location.store
     is_published = (
-        isinstance(store, Files) and find_publish_pattern(store.publish, place.asset.name) is not None
+        isinstance(store, Files) and find_publish_pattern(store.publish, location.asset.name) is not None
     )
     return detect_export("", published=is_published)
 
 
-def _build_output_spec(place: AssetLocation) -> OutputSpec:
-    asset, store = place.asset, place.store
+def _build_output_spec(location: AssetLocation) -> OutputSpec:
+    asset, store = location.asset, location.store
     return OutputSpec(
-        place.name,
+        location.name,
         asset.partition,
         list(asset.columns) if asset.columns is not None else None,
         reversible=store is not None and store.versions > 0,
         isolates=store is not None,
         external_effect=asset.external_effect,
-        sign=_describe_export_indicator(place),
+        sign=_describe_export_indicator(location),
         column_notes=asset.build_column_annotations(),
         # Nobody can tell beforehand whether `save` replaces the table.
-        keeps_rows=place.is_callers or asset.writes_itself,
+        keeps_rows=location.uses_load_and_save or asset.writes_itself,
     )

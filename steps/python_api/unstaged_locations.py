@@ -17,7 +17,11 @@ from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.project_stores import spark_frames
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.spark_frames import mark_permit_applied
-from comity.steps.project_stores.stored_content import PICKLE, ProjectStoreInput, measure_loaded_value
+from comity.steps.project_stores.stored_content import (
+    PICKLE_MEDIA_TYPE,
+    ProjectStoreInput,
+    measure_loaded_value,
+)
 from comity.steps.project_stores.stored_table import verify_declared_location, verify_stored_table
 from comity.steps.python_api.assets import Asset
 from comity.steps.python_api.lake_tables import (
@@ -51,13 +55,13 @@ class UnstagedLocation(AssetLocation):
 
     @abstractmethod
     def _verify_stored(
-        self, course: StepLifecycle, held: OutputUnderPermit, summary: ValueSummary
+        self, lifecycle: StepLifecycle, output_permit: OutputUnderPermit, summary: ValueSummary
     ) -> MeasuredVersion:
         """The content that the place holds after `_save`. Raises `UnwritableError` if it is beyond the permit."""
 
-    def write(self, course: StepLifecycle, table: object) -> None:
-        if course.has_permit:
-            self._output = SavedTable(course, self.asset, table, self._verify_stored)
+    def write(self, lifecycle: StepLifecycle, table: object) -> None:
+        if lifecycle.has_permit:
+            self._output = SavedTable(lifecycle, self.asset, table, self._verify_stored)
             self._output.prepare_result()
             self._table = self._output.value
         else:
@@ -67,10 +71,12 @@ class UnstagedLocation(AssetLocation):
                 else convert_to_kind(snapshot_table(table), get_default_table_kind(table))
             )
 
-    def commit(self, course: StepLifecycle) -> NewVersion | None:
+    def commit(self, lifecycle: StepLifecycle) -> NewVersion | None:
         output, asset = self._output, self.asset
-        self._save((output and output.given) or ValueSummary())
-        course.has_appended |= asset.save is not None and asset.write_mode == "append" and not asset.merge_on
+        self._save((output and output.value_summary) or ValueSummary())
+        lifecycle.has_appended |= (
+            asset.save is not None and asset.write_mode == "append" and not asset.merge_on
+        )
         if output is None:
             return None
         output.check()
@@ -84,22 +90,22 @@ class UnstagedLocation(AssetLocation):
 class LoadSaveLocation(UnstagedLocation):
     """An asset in a store of the caller, who gives the functions that load and save it."""
 
-    is_callers = True
+    uses_load_and_save = True
 
     def __init__(self, asset: Asset, load: Callable[[], object]) -> None:
         super().__init__(asset)
         self._load = load
         self._lake: LakeOutput | None = None
-        self._begun_under = ""
-        self._has_looked = False
+        self._begun_intent = ""
+        self._was_inspected = False
 
     def validate_output_value(self, value: object) -> object:
         return value if is_spark_batch_frame(value) else super().validate_output_value(value)
 
-    def write(self, course: StepLifecycle, table: object) -> None:
-        super().write(course, table)
-        if self._lake is not None and course.answer.intent != self._begun_under:
-            self.begin_output(course)
+    def write(self, lifecycle: StepLifecycle, table: object) -> None:
+        super().write(lifecycle, table)
+        if self._lake is not None and lifecycle.response.intent != self._begun_intent:
+            self.begin_output(lifecycle)
         if self._lake is not None and not is_spark_batch_frame(table):
             self._lake.require_no_flagged_existing_rows(table)
             self._lake.validate_partition_rows(self._table)
@@ -119,31 +125,31 @@ class LoadSaveLocation(UnstagedLocation):
             )
         return convert_to_arrow(version.content() if callable(version.content) else version.content)
 
-    def require_writable(self, course: StepLifecycle) -> None:
-        self.require_no_isolation(course, "`save`")
+    def require_writable(self, lifecycle: StepLifecycle) -> None:
+        self.require_no_isolation(lifecycle, "`save`")
 
-    def to_input_asset(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
+    def to_input_asset(self, lifecycle: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
         del loads
 
         def measure_partition(partition: str) -> tuple[MeasuredVersion, object]:
             loaded = self._load()
             if (lake := get_lake_snapshot(self.asset, loaded, as_loaded=True)) is None:
                 return self._measure_loaded_table(loaded)
-            recorded = (
-                course.fetch_recorded_media_type(self.name, partition)
-                if course.should_verify_input(self.name)
+            recorded_media_type = (
+                lifecycle.fetch_recorded_media_type(self.name, partition)
+                if lifecycle.should_verify_input(self.name)
                 else ""
             )
             return measure_lake_input(
-                lake, recorded, lambda: get_lake_snapshot(self.asset, loaded, as_loaded=True)
+                lake, recorded_media_type, lambda: get_lake_snapshot(self.asset, loaded, as_loaded=True)
             )
 
-        return ProjectStoreInput(self.name, measure_partition, partners=self.is_partners)
+        return ProjectStoreInput(self.name, measure_partition, partners=self.is_partner_asset)
 
-    def begin_output(self, course: StepLifecycle) -> None:
-        self._has_looked = may_be_lake_table(course, self.asset)
-        self._lake = prepare_lake_output(course, self.asset, self._load) if self._has_looked else None
-        self._begun_under = course.answer.intent
+    def begin_output(self, lifecycle: StepLifecycle) -> None:
+        self._was_inspected = may_be_lake_table(lifecycle, self.asset)
+        self._lake = prepare_lake_output(lifecycle, self.asset, self._load) if self._was_inspected else None
+        self._begun_intent = lifecycle.response.intent
 
     def _measure_loaded_table(self, loaded: object) -> tuple[MeasuredVersion, object]:
         if is_spark_batch_frame(loaded):
@@ -161,7 +167,7 @@ class LoadSaveLocation(UnstagedLocation):
                 self.asset.save(table)
 
     def _verify_stored(
-        self, course: StepLifecycle, held: OutputUnderPermit, summary: ValueSummary
+        self, lifecycle: StepLifecycle, output_permit: OutputUnderPermit, summary: ValueSummary
     ) -> MeasuredVersion:
         loaded = self._load()
         if is_spark_batch_frame(self._table):
@@ -171,24 +177,24 @@ class LoadSaveLocation(UnstagedLocation):
             seen = inspect_table_value(spark_frames.load_with_merged_schema(self._table, self._load))
             if seen is None or content.bound_by == "nothing":
                 raise build_unwritable_error(
-                    "output_not_bound", "`load` did not return a table.", asset=held.permitted.asset
+                    "output_not_bound", "`load` did not return a table.", asset=output_permit.permitted.asset
                 )
-            return mark_permit_applied(verify_stored_table(content, seen, held, summary))
+            return mark_permit_applied(verify_stored_table(content, seen, output_permit, summary))
         if (lake := get_lake_snapshot(self.asset, loaded)) is not None:
-            if not self._has_looked:
-                raise build_not_inspected_error(lake, held.permitted.asset)
-            output = self._lake or LakeOutput(course, replace(held, place=None), lambda: lake)
+            if not self._was_inspected:
+                raise build_not_inspected_error(lake, output_permit.permitted.asset)
+            output = self._lake or LakeOutput(lifecycle, replace(output_permit, location=None), lambda: lake)
             return output.verify_after_write(summary, lake)
         _, loaded = self._measure_loaded_table(loaded)
         content = verify_declared_location(
-            lambda *_: loaded, held, summary, must_see=held.requires_inspection
+            lambda *_: loaded, output_permit, summary, requires_inspection=output_permit.requires_inspection
         )
         if content.bound_by == "nothing":
             raise build_unwritable_error(
                 "output_not_bound",
                 "The return value of `load` has no stable content hash, so Comity cannot record what was"
                 " stored.",
-                asset=held.permitted.asset,
+                asset=output_permit.permitted.asset,
             )
         return mark_permit_applied(content)
 
@@ -200,9 +206,9 @@ class LocalNodeLocation(UnstagedLocation):
         super().__init__(asset)
         self._folder = AssetFolder(folder, shared=False)
         # The path has checked parts, without the ending that a table would have.
-        named = self._folder.resolve_path(asset.slot.path, "", "pickle").with_suffix("")
+        base_path = self._folder.resolve_path(asset.slot.path, "", "pickle").with_suffix("")
         parts = asset.partition.replace("|", "/").split("/")
-        self.file = named.joinpath(*(part for part in parts if part not in ("", ".", "..")))
+        self.file = base_path.joinpath(*(part for part in parts if part not in ("", ".", "..")))
 
     def parse_version(self, version: StoredVersion[Any]) -> object:
         # Only this user can write the folder, and the node has vouched for these bytes if a policy covers them.
@@ -212,18 +218,20 @@ class LocalNodeLocation(UnstagedLocation):
         file = read_file(self.file)
         if file is None:
             raise FileMissingError(f"There is no file for {self.asset.slot.describe()} at {self.file} yet.")
-        return MeasuredVersion(file.digest, file.size, PICKLE), file.data
+        return MeasuredVersion(file.digest, file.size, PICKLE_MEDIA_TYPE), file.data
 
-    def to_input_asset(self, course: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
-        del course, loads
-        return ProjectStoreInput(self.name, lambda _: self._read_and_measure(), partners=self.is_partners)
+    def to_input_asset(self, lifecycle: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
+        del lifecycle, loads
+        return ProjectStoreInput(
+            self.name, lambda _: self._read_and_measure(), partners=self.is_partner_asset
+        )
 
     def _save(self, summary: ValueSummary) -> None:
         del summary
         self._folder.write(self.file, pickle.dumps(self._table))
 
     def _verify_stored(
-        self, course: StepLifecycle, held: OutputUnderPermit, summary: ValueSummary
+        self, lifecycle: StepLifecycle, output_permit: OutputUnderPermit, summary: ValueSummary
     ) -> MeasuredVersion:
-        del course, held
+        del lifecycle, output_permit
         return replace(self._read_and_measure()[0], rows=summary.rows, columns=summary.names or ())

@@ -21,16 +21,16 @@ from comity.steps.tables.digest import compute_table_digest, np
 from comity.steps.tables.formats import UnhashableError, is_table
 from comity.steps.tables.pandas_types import decode_dictionary
 
-TABLE_CONTENT: Final = "application/vnd.comity.table-content.v1"
-VALUE_CONTENT: Final = "application/vnd.comity.value-content.v1"
+TABLE_CONTENT_MEDIA_TYPE: Final = "application/vnd.comity.table-content.v1"
+VALUE_CONTENT_MEDIA_TYPE: Final = "application/vnd.comity.value-content.v1"
 
-WHOLE_MAX: Final = 2**53
+EXACT_INTEGER_MAX: Final = 2**53
 """From here on a double no longer holds every whole number."""
 _SAFE_BITS: Final = 32
 """Whole numbers of so many bits are below it."""
 DIGITS_EXACT: Final = 15
 """Every number with so many digits is the nearest one to some double, and to no other."""
-PARTS_MAX: Final = 1_000_000
+ELEMENTS_MAX: Final = 1_000_000
 """Most parts of a value that is no table, for example the entries of its dictionaries. Their digest takes seconds."""
 
 
@@ -43,9 +43,11 @@ def compute_content_digest(value: object) -> MeasuredVersion:
     try:
         if is_table(value):
             return _hash_table_content(value)
-        hashing = _StructureHasher()
-        hashing.add_value(value)
-        return MeasuredVersion(hashing.digest.hexdigest(), hashing.size, VALUE_CONTENT, bound_by="value")
+        hasher = _StructureHasher()
+        hasher.add_value(value)
+        return MeasuredVersion(
+            hasher.digest.hexdigest(), hasher.size, VALUE_CONTENT_MEDIA_TYPE, bound_by="value"
+        )
     except UnhashableError:
         raise
     except Exception as exc:  # a value's own class may raise anything
@@ -59,7 +61,12 @@ def _hash_table_content(value: object) -> MeasuredVersion:
     table = pa.Table.from_pandas(value) if isinstance(value, pd.DataFrame) else pa.table(value)
     hashed = compute_table_digest(canonicalize_table(table))
     return MeasuredVersion(
-        hashed.digest, hashed.size, TABLE_CONTENT, table.num_rows, tuple(table.column_names), "table"
+        hashed.digest,
+        hashed.size,
+        TABLE_CONTENT_MEDIA_TYPE,
+        table.num_rows,
+        tuple(table.column_names),
+        "table",
     )
 
 
@@ -118,7 +125,7 @@ def _canonicalize_numeric_column(column: Any) -> Iterable[Any]:
         exact = [None if cell is None else _format_if_double_is_inexact(cell) for cell in column.to_pylist()]
     elif not pa.types.is_decimal(kind) and kind.bit_width > _SAFE_BITS:
         values = column.fill_null(0).to_numpy()
-        if (values > WHOLE_MAX).any() or (values < -WHOLE_MAX).any():
+        if (values > EXACT_INTEGER_MAX).any() or (values < -EXACT_INTEGER_MAX).any():
             exact = [
                 None if cell is None else _format_if_double_is_inexact(Decimal(cell))
                 for cell in column.to_pylist()
@@ -131,8 +138,8 @@ def _canonicalize_numeric_column(column: Any) -> Iterable[Any]:
 def _format_if_double_is_inexact(number: Decimal) -> str | None:
     """The digits of a number, if the nearest double stands for another number."""
     nearest = float(number)
-    meant = Decimal(nearest) if abs(nearest) >= WHOLE_MAX else Decimal(repr(nearest))
-    return None if meant == number else _format_decimal(number)
+    represented = Decimal(nearest) if abs(nearest) >= EXACT_INTEGER_MAX else Decimal(repr(nearest))
+    return None if represented == number else _format_decimal(number)
 
 
 def _format_decimal(number: Decimal) -> str:
@@ -141,31 +148,31 @@ def _format_decimal(number: Decimal) -> str:
 
 
 def _hash_cell(value: object) -> bytes:
-    hashing = _StructureHasher()
-    hashing.add_value(value)
-    return hashing.digest.digest()
+    hasher = _StructureHasher()
+    hasher.add_value(value)
+    return hasher.digest.digest()
 
 
 class _StructureHasher:
     """Hashes the structure of a value: each part with its kind and its length, so that no two structures are alike."""
 
-    def __init__(self, left: int = PARTS_MAX) -> None:
+    def __init__(self, left: int = ELEMENTS_MAX) -> None:
         self.digest = hashlib.sha256()
         self.size = 0
-        self.left = left
-        self._above: list[int] = []
+        self.remaining_elements = left
+        self._ancestor_ids: list[int] = []
 
     def add_value(self, value: object) -> None:
-        self.left -= 1
-        if self.left < 0:
-            raise UnhashableError(f"the value has more than {PARTS_MAX:,} elements")
-        plain = _encode_leaf_value(value)
-        if plain is not None:
-            self._update(*plain)
+        self.remaining_elements -= 1
+        if self.remaining_elements < 0:
+            raise UnhashableError(f"the value has more than {ELEMENTS_MAX:,} elements")
+        leaf = _encode_leaf_value(value)
+        if leaf is not None:
+            self._update(*leaf)
             return
-        if id(value) in self._above:
+        if id(value) in self._ancestor_ids:
             raise UnhashableError("the value contains a circular reference")
-        self._above.append(id(value))
+        self._ancestor_ids.append(id(value))
         if isinstance(value, Mapping):
             entries = cast("Mapping[object, object]", value)
             self._update("map", b"".join(sorted(map(self._hash_unordered_element, entries.items()))))
@@ -179,7 +186,7 @@ class _StructureHasher:
                 self.add_value(part)
         else:
             self._add_object(value)
-        self._above.pop()
+        self._ancestor_ids.pop()
 
     def _add_object(self, value: object) -> None:
         """Hash what pickling would keep: the class, and the state."""
@@ -188,15 +195,15 @@ class _StructureHasher:
         self.add_value(arguments)
         if state:
             self.add_value(state[0])
-        for more in state[1:3]:
-            self.add_value(list(more) if more is not None else None)
+        for items in state[1:3]:
+            self.add_value(list(items) if items is not None else None)
 
     def _hash_unordered_element(self, value: object) -> bytes:
         """The digest of a part whose place in the whole means nothing."""
-        part = _StructureHasher(self.left)
-        part._above = self._above
+        part = _StructureHasher(self.remaining_elements)
+        part._ancestor_ids = self._ancestor_ids
         part.add_value(value)
-        self.left = part.left
+        self.remaining_elements = part.remaining_elements
         self.size += part.size
         return part.digest.digest()
 
@@ -222,8 +229,8 @@ def _encode_leaf_value(value: object) -> tuple[str, bytes] | None:
         array: Any = value
         return "array", f"{array.dtype.str}{array.shape}".encode() + np.ascontiguousarray(array).tobytes()
     if isinstance(value, type) or (callable(value) and hasattr(value, "__qualname__")):
-        named: Any = value
-        return "name", f"{named.__module__}.{named.__qualname__}".encode()
+        definition: Any = value
+        return "name", f"{definition.__module__}.{definition.__qualname__}".encode()
     return None
 
 

@@ -13,8 +13,8 @@ def build_file_dataset_name(path: object) -> DatasetLocation | None:
     if not is_url or scheme in ("file", "local"):
         return _build_dataset_name("file", str(Path(rest if is_url else scheme).absolute()))
     bucket, _, key = rest.partition("/")
-    known = {"s3": "s3", "s3a": "s3", "gs": "gs", "gcs": "gs"}.get(scheme)
-    return _build_dataset_name(f"{known}://{bucket}", key) if known else None
+    canonical_scheme = {"s3": "s3", "s3a": "s3", "gs": "gs", "gcs": "gs"}.get(scheme)
+    return _build_dataset_name(f"{canonical_scheme}://{bucket}", key) if canonical_scheme else None
 
 
 def build_table_dataset_name(namespace: str, *parts: str | None) -> DatasetLocation | None:

@@ -30,11 +30,11 @@ class DeclaredColumns:
     """
 
     types: Mapping[str, str] = field(default_factory=dict[str, str])
-    belongs: Mapping[str, str | TimeWindow] = field(default_factory=dict[str, "str | TimeWindow"])
+    partition_filter: Mapping[str, str | TimeWindow] = field(default_factory=dict[str, "str | TimeWindow"])
     subject: str = ""
 
 
-NOTHING: Final = DeclaredColumns()
+NO_DECLARED_COLUMNS: Final = DeclaredColumns()
 
 
 def validate_declared_columns(
@@ -56,20 +56,20 @@ def validate_declared_columns(
     from comity.steps.tables.subjects import collect_subjects
 
     types = get_column_type_names(schema) if schema is not None and declared.types else {}
-    for column, wanted in declared.types.items():
+    for column, declared_type in declared.types.items():
         actual = types.get(column)
-        if actual is not None and not matches_declared_type(actual, wanted):
-            message = f"Column {column!r} has type {actual}, but is declared as {wanted}."
+        if actual is not None and not matches_declared_type(actual, declared_type):
+            message = f"Column {column!r} has type {actual}, but is declared as {declared_type}."
             raise build_unwritable_error("staged_type_differs", message, type=actual)
-    outsides = dict.fromkeys(declared.belongs, 0)
-    columns = [name for name in result.names if name in declared.belongs]
+    outside_counts = dict.fromkeys(declared.partition_filter, 0)
+    columns = [name for name in result.names if name in declared.partition_filter]
     if columns:
         for batch in result.iter_batches(columns):
-            for column, wanted_rows in declared.belongs.items():
-                outsides[column] += count_rows_outside_partition(
-                    batch, column, wanted_rows, typed=schema is not None
+            for column, expected_value in declared.partition_filter.items():
+                outside_counts[column] += count_rows_outside_partition(
+                    batch, column, expected_value, typed=schema is not None
                 )
-    for column, outside in outsides.items():
+    for column, outside in outside_counts.items():
         if outside:
             message = f"Found {pluralize(outside, 'row')} outside this partition, based on the values of {column!r}."
             raise build_unwritable_error("staged_rows_of_another_partition", message, rows=outside)

@@ -31,8 +31,8 @@ class Generation:
         """Whether this version was made after the other one. False if they belong to different coalitions or slots."""
         if other is None:
             return False
-        slot_of = attrgetter("coalition", "member", "asset", "partition")
-        return slot_of(self) == slot_of(other) and self.number > other.number
+        get_slot_key = attrgetter("coalition", "member", "asset", "partition")
+        return get_slot_key(self) == get_slot_key(other) and self.number > other.number
 
 
 def parse_generation(sidecar: bytes) -> Generation | None:

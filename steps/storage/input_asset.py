@@ -10,7 +10,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from comity.node.client import CodedReason, NodeClient, ReadRequest, ReadResponse
 from comity.steps.storage.interfaces import (
-    LAKE_TABLE,
+    LAKE_TABLE_MEDIA_TYPE,
     AssetPartition,
     FileError,
     FileMissingError,
@@ -32,15 +32,15 @@ class InputRejectedError(FileError):
         self.causes, self.digest = causes, digest
 
 
-def list_rejection_causes(answer: ReadResponse, *, partners: bool) -> list[CodedReason]:
+def list_rejection_causes(response: ReadResponse, *, partners: bool) -> list[CodedReason]:
     """The reasons why bytes are not admitted, with advice if the data of an own asset are not the wanted ones."""
-    first, *others = answer.causes or [CodedReason("read_refused")]
+    first, *others = response.causes or [CodedReason("read_refused")]
     remedy = ""
-    if answer.put_back:
+    if response.put_back:
         remedy = "That version is no longer stored here or has been modified. Materialize the asset again."
     elif first.code == "content_changed":
         remedy = "Materialize the asset again, or restore the recorded data."
-        if answer.media_type.startswith(LAKE_TABLE):
+        if response.media_type.startswith(LAKE_TABLE_MEDIA_TYPE):
             remedy += (
                 " If the table was compacted, run `comity adopt` for the asset or, if you use"
                 " `comity.step`, append an empty table. If the reader is pinned to an earlier version, load"
@@ -88,9 +88,9 @@ class StoredAsset:
             AssetPartition(self.path, partition), describe_asset_partition(self.name, partition)
         )
 
-    def with_isolated_storage(self, way: str) -> StoredAsset:
+    def with_isolated_storage(self, folder: str) -> StoredAsset:
         """The same asset in the place for results of another way."""
-        return replace(self, storage=self.storage.with_isolated_storage(way))
+        return replace(self, storage=self.storage.with_isolated_storage(folder))
 
     def with_expected_reads(self, partitions: Sequence[str]) -> StoredAsset:
         """The asset, prepared for reading several partitions in this order."""
@@ -103,12 +103,12 @@ class StoredAsset:
 def find_accepted_version(
     asset: InputAsset[C],
     partition: str,
-    ask: Callable[[StoredVersion[C]], ReadResponse],
+    request_read: Callable[[StoredVersion[C]], ReadResponse],
     folder: str = IN_PLACE,
 ) -> StoredVersion[C]:
     """The first version of a partition that the node admits (`ask`), with its record.
 
-    The order is: the version in the work's separate `folder` (`kept_in`), the one in place, one that has just replaced
+    The order is: the version in the work's separate `folder` (`get_output_folder`), the one in place, one that has just replaced
     it, the one to which the node has rolled back, and a recorded one that is still staged. The last two are put in
     place. A partner's asset is only looked for in place.
 
@@ -116,43 +116,45 @@ def find_accepted_version(
         NotAdmittedError: the node admits no version.
         FileError: there is no version, or there are several.
     """
-    own = asset if isinstance(asset, StoredAsset) else None
-    if own is not None and is_isolated_folder(folder):
+    stored_asset = asset if isinstance(asset, StoredAsset) else None
+    if stored_asset is not None and is_isolated_folder(folder):
         with contextlib.suppress(FileMissingError):
-            version = own.with_isolated_storage(folder).read_current(partition)
-            if (answer := ask(version)).admitted:
-                return _attach_record_details(version, answer)
+            version = stored_asset.with_isolated_storage(folder).read_current(partition)
+            if (response := request_read(version)).admitted:
+                return _attach_record_details(version, response)
     try:
         version = asset.read_current(partition)
     except FileMissingError:
-        recorded = _recover_staged(own, partition, ask) if own else None
+        recorded = _recover_staged(stored_asset, partition, request_read) if stored_asset else None
         if recorded is None:
             raise
         return recorded
-    answer = ask(version)
-    if not answer.admitted and version.unfiltered is not None:
+    response = request_read(version)
+    if not response.admitted and version.unfiltered is not None:
         unfiltered = replace(version, digest=version.unfiltered[0], size=version.unfiltered[1])
-        if (second_answer := ask(unfiltered)).admitted:
-            return _attach_record_details(unfiltered, second_answer)
-    if not answer.admitted:
-        again = asset.read_current(partition)
-        if (again.digest, again.sidecar) != (version.digest, version.sidecar):
+        if (second_response := request_read(unfiltered)).admitted:
+            return _attach_record_details(unfiltered, second_response)
+    if not response.admitted:
+        latest = asset.read_current(partition)
+        if (latest.digest, latest.sidecar) != (version.digest, version.sidecar):
             # The writer has just put a new version in place.
-            version, answer = again, ask(again)
+            version, response = latest, request_read(latest)
     if (
-        own
-        and answer.put_back
-        and own.storage.restore_version(AssetPartition(own.path, partition), answer.put_back)
+        stored_asset
+        and response.put_back
+        and stored_asset.storage.restore_version(
+            AssetPartition(stored_asset.path, partition), response.put_back
+        )
     ):
         # The node's organization has rolled back the version that was found.
         version = asset.read_current(partition)
-        answer = ask(version)
-    if answer.admitted:
-        return _attach_record_details(version, answer)
-    recorded = _recover_staged(own, partition, ask) if own else None
+        response = request_read(version)
+    if response.admitted:
+        return _attach_record_details(version, response)
+    recorded = _recover_staged(stored_asset, partition, request_read) if stored_asset else None
     if recorded is not None:
         return recorded
-    causes = list_rejection_causes(answer, partners=asset.partners)
+    causes = list_rejection_causes(response, partners=asset.partners)
     reasons = "; ".join((cause.message or cause.code).removesuffix(".") for cause in causes)
     message = (
         f"Input {describe_asset_partition(asset.name, partition)} ({version.where}) was rejected: {reasons}."
@@ -161,29 +163,29 @@ def find_accepted_version(
 
 
 def _recover_staged(
-    asset: StoredAsset, partition: str, ask: Callable[[StoredVersion[C]], ReadResponse]
+    asset: StoredAsset, partition: str, request_read: Callable[[StoredVersion[C]], ReadResponse]
 ) -> StoredVersion[C] | None:
     """Put in place a recorded version whose writer ended too early, and return it; None if there is none."""
     storage, slot = asset.storage, AssetPartition(asset.path, partition)
     for staged in storage.iter_staged_versions(slot):
-        answer = ask(staged)
-        if not answer.admitted or not answer.sidecar:
+        response = request_read(staged)
+        if not response.admitted or not response.sidecar:
             continue
-        storage.commit_recovered_version(slot, staged, decode_base64_sidecar(answer.sidecar))
+        storage.commit_recovered_version(slot, staged, decode_base64_sidecar(response.sidecar))
         current = asset.read_current(partition)
         if current.digest != staged.digest and storage.restore_version(slot, staged.digest):
             # A later version is in place, but was rolled back before this version was put in place.
             current = asset.read_current(partition)
         if current.digest == staged.digest:
-            return _attach_record_details(current, answer)
+            return _attach_record_details(current, response)
     return None
 
 
-def _attach_record_details(version: StoredVersion[C], answer: ReadResponse) -> StoredVersion[C]:
-    return replace(version, rows=answer.rows, actuation=answer.actuation)
+def _attach_record_details(version: StoredVersion[C], response: ReadResponse) -> StoredVersion[C]:
+    return replace(version, rows=response.rows, actuation=response.actuation)
 
 
-_UNKNOWN: Final = frozenset({"lineage_missing", "content_changed", "lineage_of_another"})
+_UNRECORDED_CAUSES: Final = frozenset({"lineage_missing", "content_changed", "lineage_of_another"})
 """Causes that mean that the bytes are not the version that the node has recorded last."""
 
 
@@ -204,20 +206,20 @@ def recover_interrupted_writes(
     """
     storage, slot = asset.storage, AssetPartition(asset.path, partition)
     for staged in storage.iter_staged_versions(slot):
-        form = ReadRequest("", asset.name, staged.digest, staged.size, partition, realm=realm)
-        answer = client.verify_input(form)
-        if _is_unrecorded(answer):
+        request = ReadRequest("", asset.name, staged.digest, staged.size, partition, realm=realm)
+        response = client.verify_input(request)
+        if _is_unrecorded(response):
             # The writer's last request may have arrived at the same time as this one. The node handles it before the
             # next request.
-            answer = client.verify_input(form)
-        if answer.admitted and answer.sidecar:
-            storage.commit_recovered_version(slot, staged, decode_base64_sidecar(answer.sidecar))
-        elif _is_unrecorded(answer):
+            response = client.verify_input(request)
+        if response.admitted and response.sidecar:
+            storage.commit_recovered_version(slot, staged, decode_base64_sidecar(response.sidecar))
+        elif _is_unrecorded(response):
             storage.delete_if_abandoned(slot, staged)
 
 
-def _is_unrecorded(answer: ReadResponse) -> bool:
-    return any(cause.code in _UNKNOWN for cause in answer.causes)
+def _is_unrecorded(response: ReadResponse) -> bool:
+    return any(cause.code in _UNRECORDED_CAUSES for cause in response.causes)
 
 
 def decode_base64_sidecar(sidecar: str) -> bytes:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, Generic, Literal, Protocol, Self, TypeAlias, TypeVar
 
 from comity.node.client.step_schemas import DatasetLocation
-from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
+from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
 from comity.protocol.errors import ComityError
 from comity.protocol.serialization.name_escaping import split_asset_name
 from comity.steps.tables.formats import CsvSettings
@@ -35,12 +35,12 @@ Reversibility: TypeAlias = Literal["versioned", "swap"]
 `swap`: nothing is ever half written, but the version before is gone. A store does not know whether the work has outside
 effects: the asset declares them (`comity/external_effect`)."""
 
-TOGETHER_MAX: Final = 100
-TOGETHER_BYTES: Final = 64 * 1_048_576
+BATCH_VERSIONS_MAX: Final = 100
+BATCH_BYTES: Final = 64 * 1_048_576
 """Most versions that are written or read together, and the total size from which on no further version joins them: as
 much as a disk writes in about a second."""
 
-NO_KEY: Final = (
+KEY_UNAVAILABLE_MESSAGE: Final = (
     "is sealed, and its key is available only to a governed step with a permit. Read it in a step that"
     " writes a governed asset and is not in audit mode. In Dagster, pass the definitions to govern(defs)."
 )
@@ -111,7 +111,7 @@ class MeasuredVersion:
     rows: int = 0
     columns: Sequence[str] = ()
     bound_by: Literal["", "nothing", "table", "value"] = ""
-    """As in `ActuationForm`."""
+    """As in `MaterializationRequest`."""
     dataset: DatasetLocation | None = field(default=None, compare=False)
     """The place of the version, if it is known."""
     subjects: SubjectSet | None = field(default=None, repr=False)
@@ -119,27 +119,27 @@ class MeasuredVersion:
     index: str = ""
     """The digest of their index, once the node has it."""
     older_columns: Sequence[str] = ()
-    """As in `ActuationForm`."""
+    """As in `MaterializationRequest`."""
     seal: bytes = b""
-    """As in `ActuationForm`."""
+    """As in `MaterializationRequest`."""
     salted: bool = False
-    """As in `ActuationForm`."""
+    """As in `MaterializationRequest`."""
     shared: tuple[str, int] = ("", 0)
-    """The digest and the size of the Parquet file that the node has got for partners, as in `ActuationForm`."""
+    """The digest and the size of the Parquet file that the node has got for partners, as in `MaterializationRequest`."""
     unfiltered: tuple[str, int] | None = field(default=None, compare=False)
     """The digest and size of a folder including file managers' files, which releases up to 0.5.0 recorded."""
 
 
 UNBOUND: Final = MeasuredVersion(hashlib.sha256(b"").hexdigest(), 0, "", bound_by="nothing")
 """The content of a version that nobody can hash."""
-LAKE_TABLE: Final = "application/vnd.comity.lake-table.v1"
+LAKE_TABLE_MEDIA_TYPE: Final = "application/vnd.comity.lake-table.v1"
 """The media type of the files of a Delta or Iceberg table."""
 
 
-def mark_older_rows(measurement: MeasuredVersion, *, kept: bool) -> MeasuredVersion:
+def mark_older_rows(measurement: MeasuredVersion, *, has_older_rows: bool) -> MeasuredVersion:
     """A content that says whether its table may have kept rows of earlier runs. One that is not bound always may."""
-    if kept and measurement.media_type:
-        return replace(measurement, media_type=measurement.media_type + OLDER_ROWS)
+    if has_older_rows and measurement.media_type:
+        return replace(measurement, media_type=measurement.media_type + OLDER_ROWS_SUFFIX)
     return measurement
 
 
@@ -201,7 +201,7 @@ class Storage(ABC, Generic[P, S]):
     __slots__ = ()
 
     @abstractmethod
-    def with_isolated_storage(self, way: str) -> Self:
+    def with_isolated_storage(self, folder: str) -> Self:
         """The store for results of another way. It keeps no earlier versions."""
 
     def open_batch(self) -> AbstractContextManager[Self]:
@@ -318,7 +318,7 @@ class Storage(ABC, Generic[P, S]):
         """Put a version in place that no policy covers. It has no sidecar."""
 
     @abstractmethod
-    def read_current(self, slot: AssetPartition, words: str) -> StoredVersion[Any]:
+    def read_current(self, slot: AssetPartition, description: str) -> StoredVersion[Any]:
         """The version that is in place. `words` name the slot in errors.
 
         Raises:
@@ -327,7 +327,7 @@ class Storage(ABC, Generic[P, S]):
 
     @abstractmethod
     def iter_staged_versions(self, slot: AssetPartition) -> Iterator[StoredVersion[Any]]:
-        """Yield the last staged versions, at most `NEXT_MAX`, the oldest first. They are read on demand."""
+        """Yield the last staged versions, at most `STAGED_VERSIONS_MAX`, the oldest first. They are read on demand."""
 
     @abstractmethod
     def commit_recovered_version(
@@ -344,15 +344,15 @@ class Storage(ABC, Generic[P, S]):
         """Delete a staged version that the node does not know, if its writer must have ended."""
 
 
-def iter_write_batches(new: Iterable[T], prepared: Callable[[T], StorableTable]) -> Iterator[list[T]]:
+def iter_write_batches(versions: Iterable[T], get_table: Callable[[T], StorableTable]) -> Iterator[list[T]]:
     """Group versions that are written at the cost of one. Groups stay small, because other processes wait meanwhile."""
-    some: list[T] = []
+    batch: list[T] = []
     size = 0
-    for version in new:
-        some.append(version)
-        size += prepared(version).size
-        if len(some) == TOGETHER_MAX or size >= TOGETHER_BYTES:
-            yield some
-            some, size = [], 0
-    if some:
-        yield some
+    for version in versions:
+        batch.append(version)
+        size += get_table(version).size
+        if len(batch) == BATCH_VERSIONS_MAX or size >= BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch

@@ -18,9 +18,9 @@ IN_PLACE: Final = "staged"
 """The results replace the version before."""
 
 
-def get_output_folder(answer: StepResponse) -> str:
+def get_output_folder(response: StepResponse) -> str:
     """The place for the results of a step: `IN_PLACE`, or the name of a separate folder, such as `preview/pr-12`."""
-    return answer.way if answer.way != IN_PLACE else answer.apart or IN_PLACE
+    return response.way if response.way != IN_PLACE else response.apart or IN_PLACE
 
 
 def is_isolated_folder(folder: str) -> bool:

@@ -28,7 +28,7 @@ from comity.steps.tables.formats import UnwritableError
 if TYPE_CHECKING:
     from comity.steps.storage.exchange.partner_copies import PartnerCopies
 
-VERSIONS_KEPT: Final = 2
+DEFAULT_RETAINED_VERSIONS: Final = 2
 VERSIONS_MAX: Final = 1_000
 """Versions before the newest that a store keeps of each asset: by default, and at most."""
 
@@ -79,7 +79,7 @@ class Store(ABC):
         """The table that the work has written itself."""
 
     def get_storage(self, folder: str) -> Storage[Any, Any]:
-        """The place of the assets themselves for `IN_PLACE`, otherwise a separate one (`kept_in`)."""
+        """The place of the assets themselves for `IN_PLACE`, otherwise a separate one (`get_output_folder`)."""
         return (
             self.primary_storage if folder == IN_PLACE else self.primary_storage.with_isolated_storage(folder)
         )
@@ -143,9 +143,9 @@ class Store(ABC):
     def write_ungoverned(self, tables: Mapping[AssetPartition, object], folder: str = IN_PLACE) -> None:
         """Write tables that no policy covers, in place or to a preview's folder. They get no record."""
         prepared = ((slot, self.prepare_ungoverned(table)) for slot, table in tables.items())
-        for some in iter_write_batches(prepared, lambda pair: pair[1]):
+        for batch in iter_write_batches(prepared, lambda pair: pair[1]):
             with self.get_storage(folder).open_batch() as storage:
-                for slot, table in some:
+                for slot, table in batch:
                     storage.put_ungoverned(slot, table)
 
     # Aliases for the names in earlier releases.

@@ -76,7 +76,7 @@ BATCH_ROWS: Final = 16_384
 """Rows of a partner's file that are read at once: a few megabytes of common tables."""
 CELL_BYTES_MIN: Final = 8
 """Least memory of a cell: a number, or a reference to an object."""
-_HALF_LETTER: Final = re.compile("[\ud800-\udfff]")
+_LONE_SURROGATE: Final = re.compile("[\ud800-\udfff]")
 """A surrogate alone: half of a character beyond the first 65,536."""
 _POLARS_ONLY: Final = re.compile(r"(?<![\w'\"])(Object|U?Int128)(?=$|[,)}])")
 """The name of a type that Arrow does not have, in the text of a type of polars."""
@@ -98,14 +98,14 @@ def redact_errors(function: Callable[_P, _R]) -> Callable[_P, _R]:
 
     @functools.wraps(function)
     def call_with_redaction(*args: _P.args, **kwargs: _P.kwargs) -> _R:
-        kind = ""
+        error_type = ""
         try:
             return function(*args, **kwargs)
         except UnwritableError:
             raise
         except Exception as exc:  # noqa: BLE001  # a value's own class may raise anything
-            kind = type(exc).__name__
-        raise build_unwritable_error("not_a_table", f"Cannot process the table ({kind}).")
+            error_type = type(exc).__name__
+        raise build_unwritable_error("not_a_table", f"Cannot process the table ({error_type}).")
 
     return call_with_redaction
 
@@ -136,11 +136,11 @@ def convert_to_arrow(value: object) -> Table:
     """
     if isinstance(value, pd.DataFrame):
         frame, layout = flatten_frame(value)
-        validate_column_names(list(frame.columns), recorded=False)
+        validate_column_names(list(frame.columns), for_record=False)
         return with_layout(convert_frame_losslessly(frame), layout)
     if isinstance(value, pa.Table):
         table: Table = value
-        validate_column_names(table.column_names, recorded=False)
+        validate_column_names(table.column_names, for_record=False)
         return replace_view_types(table)
     if is_lazy_frame(value):
         query: Any = value
@@ -150,7 +150,7 @@ def convert_to_arrow(value: object) -> Table:
             require_lossless_arrow_types(value)
         _reject_polars_only_types(value)
         streamed: Table = pa.table(value)
-        validate_column_names(streamed.column_names, recorded=False)
+        validate_column_names(streamed.column_names, for_record=False)
         return replace_view_types(
             with_relation_type_markers(streamed, value) if is_duckdb_relation(value) else streamed
         )
@@ -172,8 +172,8 @@ def _reject_polars_only_types(value: Any) -> None:
     polars: Any = sys.modules.get("polars")
     if polars is None or not isinstance(value, polars.DataFrame):
         return
-    for name, kind in value.schema.items():
-        if match := _POLARS_ONLY.search(str(kind)):
+    for name, data_type in value.schema.items():
+        if match := _POLARS_ONLY.search(str(data_type)):
             message = (
                 f"Column {name!r} has type {match[0]}, which exists only in Polars. Cast it to another type."
             )
@@ -183,22 +183,22 @@ def _reject_polars_only_types(value: Any) -> None:
 def replace_view_types(table: Table) -> Table:
     """The table with texts and byte strings as every reader and format knows them."""
     for position, field in enumerate(table.schema):
-        column, kind = table.column(position), _normalize_field(field).type
-        if kind == field.type:
+        column, data_type = table.column(position), _normalize_field(field).type
+        if data_type == field.type:
             continue
-        if pa.types.is_dictionary(kind):
+        if pa.types.is_dictionary(data_type):
             # Arrow casts no dictionary of views. Polars hands categories over as such.
-            parts = ((chunk.indices, chunk.dictionary.cast(kind.value_type)) for chunk in column.chunks)
-            chunks = [pa.DictionaryArray.from_arrays(*part, ordered=kind.ordered) for part in parts]
-            column = pa.chunked_array(chunks, kind)
+            parts = ((chunk.indices, chunk.dictionary.cast(data_type.value_type)) for chunk in column.chunks)
+            chunks = [pa.DictionaryArray.from_arrays(*part, ordered=data_type.ordered) for part in parts]
+            column = pa.chunked_array(chunks, data_type)
         else:
-            column = column.cast(kind)
+            column = column.cast(data_type)
         table = table.set_column(position, field.name, column)
     return table
 
 
 @redact_errors
-def serialize_table(table: Table, form: FileFormat) -> bytes:
+def serialize_table(table: Table, file_format: FileFormat) -> bytes:
     """Write a table: the same bytes for the same table, whatever its chunks and metadata.
 
     Of pandas' metadata, only the types of columns are written.
@@ -207,13 +207,13 @@ def serialize_table(table: Table, form: FileFormat) -> bytes:
         UnwritableError: the format cannot hold a column.
     """
     try:
-        return _encode_table(table, form)
+        return _encode_table(table, file_format)
     except ARROW_ERRORS:
-        raise build_write_error(table, form) from None
+        raise build_write_error(table, file_format) from None
 
 
-def _encode_table(table: Table, form: FileFormat) -> bytes:
-    if form == "csv":
+def _encode_table(table: Table, file_format: FileFormat) -> bytes:
+    if file_format == "csv":
         return csv_cells.serialize_table_to_csv(table)
     sink = io.BytesIO()
     plain = cast_to_schema(table, build_file_schema(table.schema, table))
@@ -238,25 +238,27 @@ def cast_to_schema(table: Table, schema: Any) -> Table:
     return pa.Table.from_arrays(columns, schema=schema).combine_chunks()
 
 
-def build_write_error(table: Table, form: FileFormat) -> UnwritableError:
+def build_write_error(table: Table, file_format: FileFormat) -> UnwritableError:
     """Explain a failed write by finding the first column that also fails on its own."""
     for position, field in enumerate(table.schema):
         try:
-            _encode_table(table.select([position]), form)
+            _encode_table(table.select([position]), file_format)
         except ARROW_ERRORS:
             message = (
-                f"Cannot write column {field.name!r} to a {form} file, because {_suggest_conversion(field)}."
+                f"Cannot write column {field.name!r} to a {file_format} file,"
+                f" because {_suggest_conversion(field)}."
             )
             return build_unwritable_error("column_not_writable", message, column=field.name)
-    kinds = ", ".join(f"{field.name} {field.type}" for field in table.schema)
+    column_types = ", ".join(f"{field.name} {field.type}" for field in table.schema)
     return build_unwritable_error(
-        "column_not_writable", f"Cannot write this combination of columns to a {form} file: {kinds}"
+        "column_not_writable",
+        f"Cannot write this combination of columns to a {file_format} file: {column_types}",
     )
 
 
 def _suggest_conversion(field: Any) -> str:
-    kind = field.type.value_type if pa.types.is_dictionary(field.type) else field.type
-    if getattr(kind, "extension_name", "") == "pandas.interval":
+    data_type = field.type.value_type if pa.types.is_dictionary(field.type) else field.type
+    if getattr(data_type, "extension_name", "") == "pandas.interval":
         return (
             'it contains intervals. Convert it with .astype("string"), or pass labels= to pd.cut or pd.qcut'
         )
@@ -264,14 +266,16 @@ def _suggest_conversion(field: Any) -> str:
 
 
 @redact_errors
-def parse_table(data: bytes, form: FileFormat, *, as_arrow: bool, bounds: ReadLimits | None = None) -> object:
+def parse_table(
+    data: bytes, file_format: FileFormat, *, as_arrow: bool, bounds: ReadLimits | None = None
+) -> object:
     """Read a table from bytes that were verified before: a pandas DataFrame, or an Arrow table.
 
     Raises:
         UnwritableError: the bytes are no such table, or it exceeds `bounds`.
     """
-    with translate_parse_errors(form):
-        if form == "csv":
+    with translate_parse_errors(file_format):
+        if file_format == "csv":
             if bounds is not None:
                 _check_csv_size(data, bounds)
             frame = csv_cells.read_typed_frame(data)
@@ -282,14 +286,14 @@ def parse_table(data: bytes, form: FileFormat, *, as_arrow: bool, bounds: ReadLi
 
 
 @redact_errors
-def parse_written_table(data: bytes, form: FileFormat) -> Table:
+def parse_written_table(data: bytes, file_format: FileFormat) -> Table:
     """The table that the work has written itself, unchanged. In CSV, each cell is its text.
 
     Raises:
         UnwritableError: the bytes are no such table, or two columns have one name.
     """
-    with translate_parse_errors(form):
-        if form == "csv":
+    with translate_parse_errors(file_format):
+        if file_format == "csv":
             names = csv_cells.read_csv_header(data)
             validate_column_names(names)
             return csv_cells.read_raw_csv_cells(data, names)
@@ -304,7 +308,7 @@ class CsvSummary:
 
     names: tuple[str, ...]
     rows: int
-    some: Table
+    selected: Table
 
 
 @redact_errors
@@ -322,9 +326,11 @@ def summarize_csv(data: bytes, columns: Iterable[str], *, adopted: bool = False)
     with translate_parse_errors("csv"):
         names = csv_cells.read_csv_header(data)
         validate_column_names(names)
-        wanted = sorted(set(columns) & set(names))
-        table = csv_cells.read_csv_strings(data, names, names if adopted else wanted, empty_is_none=adopted)
-        return CsvSummary(tuple(names), table.num_rows, table.select(wanted))
+        selected_names = sorted(set(columns) & set(names))
+        table = csv_cells.read_csv_strings(
+            data, names, names if adopted else selected_names, empty_is_none=adopted
+        )
+        return CsvSummary(tuple(names), table.num_rows, table.select(selected_names))
 
 
 def _read_parquet_within_limits(file: ParquetReader, bounds: ReadLimits) -> Table:
@@ -337,7 +343,7 @@ def _read_parquet_within_limits(file: ParquetReader, bounds: ReadLimits) -> Tabl
             rows=rows,
         )
     _require_size_within_limit(rows * len(file.names) * CELL_BYTES_MIN, bounds)
-    validate_column_names(file.names, recorded=False)
+    validate_column_names(file.names, for_record=False)
     # Arrow copies a row group's whole dictionary into every batch, so these columns are read in larger batches.
     chunks: dict[str, list[Any]] = {name: [] for name in file.names}
     encoded = [field.name for field in file.schema if pa.types.is_dictionary(field.type)]
@@ -375,7 +381,7 @@ def get_column_names(table: Any) -> list[str]:
 
 
 @contextmanager
-def translate_parse_errors(form: FileFormat) -> Generator[None]:
+def translate_parse_errors(file_format: FileFormat) -> Generator[None]:
     """A context in which bytes are parsed. The errors of a reader become an `UnwritableError` that shows no value."""
     hints: dict[FileFormat, str] = {
         "csv": "It must be UTF-8, and every row must have as many fields as the header.",
@@ -384,48 +390,48 @@ def translate_parse_errors(form: FileFormat) -> Generator[None]:
     try:
         yield
     except (pa.ArrowException, ValueError, OSError):
-        name, setting = ("Parquet", "format") if form == "parquet" else ("CSV", "")
-        raise FileFormatError(f"The file is not a valid {name} file.", hints[form], setting) from None
+        name, setting = ("Parquet", "format") if file_format == "parquet" else ("CSV", "")
+        raise FileFormatError(f"The file is not a valid {name} file.", hints[file_format], setting) from None
 
 
-def validate_column_names(names: Sequence[object], *, recorded: bool = True) -> None:
+def validate_column_names(names: Sequence[object], *, for_record: bool = True) -> None:
     """Raise `UnwritableError` unless the names of columns are distinct strings that UTF-8 can hold.
 
     With `recorded`, they must also fit into a record: none is empty or too long, and there are not too many.
     """
-    places: dict[object, int] = {}
-    for place, name in enumerate(names, 1):
-        if problem := _explain_invalid_name(name, recorded=recorded):
-            raise build_unwritable_error("columns_not_named", f"Column {place} {problem}")
-        if name in places:
+    positions: dict[object, int] = {}
+    for position, name in enumerate(names, 1):
+        if problem := _explain_invalid_name(name, for_record=for_record):
+            raise build_unwritable_error("columns_not_named", f"Column {position} {problem}")
+        if name in positions:
             raise build_unwritable_error(
                 "columns_not_named",
-                f"Columns {places[name]} and {place} are both named {name!r}. Rename one of them.",
+                f"Columns {positions[name]} and {position} are both named {name!r}. Rename one of them.",
             )
-        places[name] = place
-    if recorded and len(places) > COLUMNS_MAX:
+        positions[name] = position
+    if for_record and len(positions) > COLUMNS_MAX:
         message = (
-            f"The table has {len(places)} columns, but a record can list at most {COLUMNS_MAX}. Split it"
+            f"The table has {len(positions)} columns, but a record can list at most {COLUMNS_MAX}. Split it"
             " into several tables."
         )
         raise build_unwritable_error("columns_not_named", message)
 
 
-def _explain_invalid_name(name: object, *, recorded: bool) -> str:
+def _explain_invalid_name(name: object, *, for_record: bool) -> str:
     if not isinstance(name, str):
-        kind = type(name).__name__
+        type_name = type(name).__name__
         return (
-            f"has the name {name!r}, which is of type {kind} instead of a string. Convert the names with"
+            f"has the name {name!r}, which is of type {type_name} instead of a string. Convert the names with"
             " df.columns = df.columns.map(str)."
         )
-    if _HALF_LETTER.search(name):
+    if _LONE_SURROGATE.search(name):
         return (
             f"has the name {name!a}, which contains a character that cannot be encoded as UTF-8. Rename the"
             " column."
         )
-    if recorded and not name:
+    if for_record and not name:
         return "has no name. Give it a name."
-    if recorded and (length := len(escape_column_name(name))) > COLUMN_CHARS_MAX:
+    if for_record and (length := len(escape_column_name(name))) > COLUMN_CHARS_MAX:
         return (
             f"has a name of {length} characters, but a record allows at most {COLUMN_CHARS_MAX}. Use a"
             " shorter name."
@@ -433,11 +439,11 @@ def _explain_invalid_name(name: object, *, recorded: bool) -> str:
     return ""
 
 
-def get_child_fields(kind: Any) -> list[Any]:
+def get_child_fields(data_type: Any) -> list[Any]:
     """The fields inside of a nested type. Those of a map are its key and its value."""
-    if pa.types.is_map(kind):
-        return [kind.key_field, kind.item_field]
-    return [kind.field(index) for index in range(kind.num_fields)]
+    if pa.types.is_map(data_type):
+        return [data_type.key_field, data_type.item_field]
+    return [data_type.field(index) for index in range(data_type.num_fields)]
 
 
 def normalize_fields(schema: Any) -> list[Any]:
@@ -447,24 +453,28 @@ def normalize_fields(schema: Any) -> list[Any]:
 
 def _normalize_field(field: Any) -> Any:
     """A field without metadata and views, however deep: Parquet keeps Arrow's schema whole."""
-    kind = field.type
-    inner = [] if isinstance(kind, pa.BaseExtensionType) else normalize_fields(get_child_fields(kind))
-    if pa.types.is_struct(kind):
-        kind = pa.struct(inner)
-    elif pa.types.is_large_list(kind):
-        kind = pa.large_list(inner[0])
-    elif pa.types.is_list(kind):
-        kind = pa.list_(inner[0])
-    elif pa.types.is_fixed_size_list(kind):
-        kind = pa.list_(inner[0], kind.list_size)
-    elif pa.types.is_map(kind):
-        kind = pa.map_(*inner, keys_sorted=kind.keys_sorted)
-    elif pa.types.is_dictionary(kind):
-        kind = pa.dictionary(
-            kind.index_type, _normalize_field(pa.field("", kind.value_type)).type, ordered=kind.ordered
+    data_type = field.type
+    inner = (
+        [] if isinstance(data_type, pa.BaseExtensionType) else normalize_fields(get_child_fields(data_type))
+    )
+    if pa.types.is_struct(data_type):
+        data_type = pa.struct(inner)
+    elif pa.types.is_large_list(data_type):
+        data_type = pa.large_list(inner[0])
+    elif pa.types.is_list(data_type):
+        data_type = pa.list_(inner[0])
+    elif pa.types.is_fixed_size_list(data_type):
+        data_type = pa.list_(inner[0], data_type.list_size)
+    elif pa.types.is_map(data_type):
+        data_type = pa.map_(*inner, keys_sorted=data_type.keys_sorted)
+    elif pa.types.is_dictionary(data_type):
+        data_type = pa.dictionary(
+            data_type.index_type,
+            _normalize_field(pa.field("", data_type.value_type)).type,
+            ordered=data_type.ordered,
         )
-    elif pa.types.is_string_view(kind):
-        kind = pa.string()
-    elif pa.types.is_binary_view(kind):
-        kind = pa.binary()
-    return pa.field(field.name, kind, field.nullable)
+    elif pa.types.is_string_view(data_type):
+        data_type = pa.string()
+    elif pa.types.is_binary_view(data_type):
+        data_type = pa.binary()
+    return pa.field(field.name, data_type, field.nullable)

@@ -1,6 +1,6 @@
 """Large tables, in batches of rows: no more than a part of such a table is in memory.
 
-A table is large from `LARGE_BYTES` on. Smaller tables are handled as a whole, so most of Comity never sees a batch.
+A table is large from `LARGE_TABLE_BYTES` on. Smaller tables are handled as a whole, so most of Comity never sees a batch.
 Importing this module imports pandas and pyarrow.
 """
 
@@ -29,15 +29,15 @@ from comity.steps.tables.duckdb_types import (
     require_lossless_arrow_types,
     with_relation_type_markers,
 )
-from comity.steps.tables.pandas_types import TEXTS
+from comity.steps.tables.pandas_types import STRING_TYPES
 
-LARGE_BYTES: Final = 64 * 1_048_576
+LARGE_TABLE_BYTES: Final = 64 * 1_048_576
 """Size from which on a table is handled in batches. Handling a table as a whole takes several times its size."""
 BATCH_ROWS: Final = 65_536
 """Rows of a batch that Comity asks for: a few megabytes of common tables."""
-STEP_ROWS: Final = 16_384
+EVEN_BATCH_ROWS: Final = 16_384
 """Rows that are measured at once, whatever batches a table comes in. So equal tables are divided in the same way."""
-_BITS: Final = 8
+_BITS_PER_BYTE: Final = 8
 _REFERENCE_BYTES: Final = 8
 
 
@@ -61,7 +61,7 @@ class BatchSource:
     """
 
     read: Callable[[Sequence[str] | None], Iterator[Table]]
-    again: bool = True
+    is_rereadable: bool = True
 
 
 def get_batch_source(value: object) -> BatchSource | None:
@@ -72,7 +72,7 @@ def get_batch_source(value: object) -> BatchSource | None:
     """
     untyped: Any = value
     if isinstance(value, BatchedTable):
-        return BatchSource(lambda _: untyped.tables, again=False)
+        return BatchSource(lambda _: untyped.tables, is_rereadable=False)
     if is_lazy_frame(value):
         # Older versions of polars only collect a query as a whole.
         return (
@@ -82,7 +82,7 @@ def get_batch_source(value: object) -> BatchSource | None:
         require_lossless_arrow_types(value)
         return _build_source(_iter_relation_batches, untyped)
     if is_batch_reader(value):
-        return replace(_build_source(_iter_reader_batches, untyped), again=False)
+        return replace(_build_source(_iter_reader_batches, untyped), is_rereadable=False)
     return _build_source(_iter_table_batches, untyped) if isinstance(value, pa.Table) else None
 
 
@@ -103,13 +103,13 @@ def _build_source(read: Callable[[Any, Sequence[str] | None], Iterator[Table]], 
 
 def _iter_lazy_frame_batches(query: Any, names: Sequence[str] | None) -> Iterator[Table]:
     polars: Any = importlib.import_module("polars")
-    some = query if names is None else query.select(names)
-    frames = some.collect_batches(chunk_size=BATCH_ROWS, maintain_order=True)
+    selected = query if names is None else query.select(names)
+    frames = selected.collect_batches(chunk_size=BATCH_ROWS, maintain_order=True)
     try:
         first = next(frames, None)
     except polars.exceptions.PanicException:
         # Some versions of polars cannot give every query in batches.
-        first = some.collect()
+        first = selected.collect()
         frames = iter(())
     if first is not None:
         for frame in chain([first], frames):
@@ -117,15 +117,15 @@ def _iter_lazy_frame_batches(query: Any, names: Sequence[str] | None) -> Iterato
 
 
 def _iter_relation_batches(relation: Any, names: Sequence[str] | None) -> Iterator[Table]:
-    some = relation if names is None else relation.project(", ".join(map(quote_identifier, names)))
+    selected = relation if names is None else relation.project(", ".join(map(quote_identifier, names)))
     return (
-        with_relation_type_markers(table, some)
-        for table in _iter_reader_batches(pa.RecordBatchReader.from_stream(some), None)
+        with_relation_type_markers(table, selected)
+        for table in _iter_reader_batches(pa.RecordBatchReader.from_stream(selected), None)
     )
 
 
 def _iter_reader_batches(reader: Any, names: Sequence[str] | None) -> Iterator[Table]:
-    validate_column_names(list(reader.schema.names), recorded=False)
+    validate_column_names(list(reader.schema.names), for_record=False)
     if not reader.schema.names:
         return
     # A table without rows has its columns, too.
@@ -147,7 +147,7 @@ def read_first_batches(tables: Iterator[Table]) -> tuple[list[Table], Iterator[T
     for table in tables:
         first.append(table)
         size += measure_table_bytes(table)
-        if size >= LARGE_BYTES:
+        if size >= LARGE_TABLE_BYTES:
             return first, tables
     return first, None
 
@@ -158,7 +158,7 @@ def to_batches_if_large(table: Table | BatchedTable) -> BatchedTable | None:
         return table
     return (
         BatchedTable(table.schema, _iter_table_batches(table, None))
-        if measure_table_bytes(table) >= LARGE_BYTES
+        if measure_table_bytes(table) >= LARGE_TABLE_BYTES
         else None
     )
 
@@ -173,7 +173,7 @@ def collect_table(table: Table | BatchedTable) -> Table:
 
 
 def convert_step_output(value: object) -> Table | BatchedTable:
-    """The table that a step returned, in batches if it is large. Raises as `arrow_table`."""
+    """The table that a step returned, in batches if it is large. Raises as `convert_to_arrow`."""
     source = get_batch_source(value)
     if source is None:
         return convert_to_arrow(value)
@@ -190,13 +190,13 @@ def measure_table_bytes(table: Table) -> int:
 
 
 def _measure_column_bytes(column: Any) -> int:
-    kind = column.type
-    if pa.types.is_dictionary(kind):
-        return len(column) * int(kind.index_type.bit_width) // _BITS
-    if kind in (*TEXTS, pa.binary(), pa.large_binary()):
+    data_type = column.type
+    if pa.types.is_dictionary(data_type):
+        return len(column) * int(data_type.index_type.bit_width) // _BITS_PER_BYTE
+    if data_type in (*STRING_TYPES, pa.binary(), pa.large_binary()):
         return len(column) * _REFERENCE_BYTES + int(pc.sum(pc.binary_length(column)).as_py() or 0)
     try:
-        return len(column) * int(kind.bit_width) // _BITS
+        return len(column) * int(data_type.bit_width) // _BITS_PER_BYTE
     except ValueError:
         return int(column.nbytes)
 
@@ -208,10 +208,10 @@ def iter_row_groups(tables: Iterable[Table], rows_max: int, bytes_max: int) -> I
     """
     group: list[Table] = []
     rows = size = 0
-    for step in iter_even_batches(tables):
-        group.append(step)
-        rows += step.num_rows
-        size += measure_table_bytes(step)
+    for batch in iter_even_batches(tables):
+        group.append(batch)
+        rows += batch.num_rows
+        size += measure_table_bytes(batch)
         if rows >= rows_max or size >= bytes_max:
             yield pa.concat_tables(group)
             group, rows, size = [], 0, 0
@@ -220,17 +220,17 @@ def iter_row_groups(tables: Iterable[Table], rows_max: int, bytes_max: int) -> I
 
 
 def iter_even_batches(tables: Iterable[Table]) -> Iterator[Table]:
-    """The rows of a table, `STEP_ROWS` at a time."""
-    left: list[Table] = []
+    """The rows of a table, `EVEN_BATCH_ROWS` at a time."""
+    pending: list[Table] = []
     rows = 0
     for table in tables:
         at = 0
-        while table.num_rows - at >= STEP_ROWS - rows:
-            taken = STEP_ROWS - rows
-            yield pa.concat_tables([*left, table.slice(at, taken)])
-            at, left, rows = at + taken, [], 0
+        while table.num_rows - at >= EVEN_BATCH_ROWS - rows:
+            needed = EVEN_BATCH_ROWS - rows
+            yield pa.concat_tables([*pending, table.slice(at, needed)])
+            at, pending, rows = at + needed, [], 0
         if at < table.num_rows:
-            left.append(table.slice(at))
+            pending.append(table.slice(at))
             rows += table.num_rows - at
-    if left:
-        yield pa.concat_tables(left)
+    if pending:
+        yield pa.concat_tables(pending)

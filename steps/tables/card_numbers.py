@@ -25,16 +25,16 @@ _LAYOUTS: Final = (
 )
 """A zero matches a digit, and a space also matches a hyphen. Each line has its own share, so that order numbers or IDs
 in one layout hide no card in another."""
-_ALWAYS_DIGITS: Final = (0, 1, 2, 3, 7)
+_COMMON_DIGIT_OFFSETS: Final = (0, 1, 2, 3, 7)
 """The positions at which every layout has a digit. They rule out most other text."""
-_ISSUED: Final = re.compile(
+_ISSUER_PATTERN: Final = re.compile(
     r"(2[2-7]|35|[456]\d)\d{14}|3[47]\d{13}|3[0689]\d{12}|4\d{12}|62\d{15,16}|(220|35\d|5[0678]\d|[46]\d\d)\d{16}"
 )
 """Most networks; American Express; Diners Club; older Visa cards; UnionPay; the networks that issue 19 digits."""
 _EAN_DIGITS: Final = 13
-_SURE_FROM: Final = 20
+_LOWER_THRESHOLD_COUNT: Final = 20
 """So many cards count from a quarter of the numbers on, and fewer from a half. Chance then gives one in 10,000."""
-_SAMPLE: Final = 4 * FINDINGS_MAX
+_SAMPLE_SIZE: Final = 4 * FINDINGS_MAX
 """Distinct numbers that are kept: those that `_MIXER` makes smallest. A quarter of them reach the highest count."""
 _BASE: Final = 10
 _MIXER: Final = 0x9E3779B97F4A7C15
@@ -53,18 +53,18 @@ class CardNumberCounter:
         starts = _find_number_starts(text)
         is_bare = text.digit[starts + 4]
         bare, grouped = starts[is_bare], starts[~is_bare]
-        for layouts, kept in self._samples.items():
+        for layouts, sample in self._samples.items():
             numbers = [
                 _read_numbers(text, bare if layout[4] == "0" else grouped, layout) for layout in layouts
             ]
             mixed = np.concatenate(numbers) * np.uint64(_MIXER)
             if not len(mixed):
                 continue
-            if len(kept) == _SAMPLE:
-                mixed = mixed[mixed < kept[-1]]
+            if len(sample) == _SAMPLE_SIZE:
+                mixed = mixed[mixed < sample[-1]]
             # `np.union1d` takes ten times as long.
-            mixed = np.sort(np.concatenate([kept, mixed]))
-            self._samples[layouts] = np.delete(mixed, np.flatnonzero(mixed[1:] == mixed[:-1]))[:_SAMPLE]
+            mixed = np.sort(np.concatenate([sample, mixed]))
+            self._samples[layouts] = np.delete(mixed, np.flatnonzero(mixed[1:] == mixed[:-1]))[:_SAMPLE_SIZE]
 
     def count(self) -> int:
         """The distinct cards in the samples; 0 if chance explains them."""
@@ -73,7 +73,7 @@ class CardNumberCounter:
             sample = (mixed * np.uint64(_UNMIXER)).tolist()
             numbers = set(filterfalse(_is_ean, map(str, sample))).difference(self._harmless)
             valid = list(filter(_is_card_number, numbers))
-            one_in = 4 if len(valid) >= _SURE_FROM else 2
+            one_in = 4 if len(valid) >= _LOWER_THRESHOLD_COUNT else 2
             if one_in * len(valid) >= len(numbers):
                 cards.update(valid)
         return len(cards)
@@ -81,12 +81,14 @@ class CardNumberCounter:
 
 def _find_number_starts(text: TextBytes) -> Any:
     """The places at which a long number begins that is no part of something else."""
-    signs, digit = text.signs, text.digit
-    starts = text.find_positions((-1, ~text.in_word), *((distance, digit) for distance in _ALWAYS_DIGITS))
-    first, before = signs[starts], signs[starts - 1]
-    is_time = (first <= ord("1")) | ((first == ord("2")) & (signs[starts + 1] == ord("0")))
+    chars, digit = text.chars, text.digit
+    starts = text.find_positions(
+        (-1, ~text.in_word), *((distance, digit) for distance in _COMMON_DIGIT_OFFSETS)
+    )
+    first, before = chars[starts], chars[starts - 1]
+    is_time = (first <= ord("1")) | ((first == ord("2")) & (chars[starts + 1] == ord("0")))
     starts = starts[~is_time & (before != ord("+"))]
-    before = signs[starts - 1]
+    before = chars[starts - 1]
     is_fraction = digit[starts - 2] & ((before == ord(".")) | (before == ord("-")))
     # A Unicode hyphen continues a number only if it also separates the next groups.
     is_fraction &= ~text.unicode_hyphen[starts - 1] | text.unicode_hyphen[starts + 4]
@@ -104,18 +106,18 @@ def _read_numbers(text: TextBytes, starts: Any, layout: str) -> Any:
     if not layout.isdigit():
         # Skip the start of a longer ID. Programs write those with ASCII hyphens.
         ends = starts + len(layout)
-        starts = starts[(text.signs[ends] != ord("-")) | text.unicode_hyphen[ends] | ~text.in_word[ends + 1]]
+        starts = starts[(text.chars[ends] != ord("-")) | text.unicode_hyphen[ends] | ~text.in_word[ends + 1]]
     if wide_gap := re.search("  +", layout):
         # Skip the later groups of a longer number. Rows must not affect each other.
-        before = [text.signs[starts - distance] >= ord(" ") for distance in range(1, len(wide_gap[0]) + 1)]
+        before = [text.chars[starts - distance] >= ord(" ") for distance in range(1, len(wide_gap[0]) + 1)]
         starts = starts[~(text.digit[starts - len(before) - 1] & np.all(before, axis=0))]
-    columns = np.lib.stride_tricks.sliding_window_view(text.signs, len(layout))[starts].T.copy()
+    columns = np.lib.stride_tricks.sliding_window_view(text.chars, len(layout))[starts].T.copy()
     is_gap = np.array([char != "0" for char in layout])
     digits, gaps = columns[~is_gap] - np.uint8(ord("0")), columns[is_gap]
     is_separator = gaps == ord(".") if "." in layout else (gaps == ord(" ")) | (gaps == ord("-"))
-    has_form = (digits < _BASE).all(axis=0) & is_separator.all(axis=0)
+    matches_layout = (digits < _BASE).all(axis=0) & is_separator.all(axis=0)
     powers = _BASE ** np.arange(len(digits), dtype="uint64")[::-1]
-    return np.einsum("d,dn->n", powers, digits)[has_form]
+    return np.einsum("d,dn->n", powers, digits)[matches_layout]
 
 
 def _is_ean(number: str) -> bool:
@@ -124,6 +126,6 @@ def _is_ean(number: str) -> bool:
 
 
 def _is_card_number(number: str) -> bool:
-    if not _ISSUED.fullmatch(number):
+    if not _ISSUER_PATTERN.fullmatch(number):
         return False
     return bool(importlib.import_module("stdnum.luhn").is_valid(number))

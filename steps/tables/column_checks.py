@@ -17,17 +17,17 @@ import numpy as np
 from comity.steps.tables.arrow import Table, convert_to_arrow, pa, pc, pd, redact_errors
 from comity.steps.tables.data_frames import convert_to_kind, get_default_table_kind
 from comity.steps.tables.formats import build_unwritable_error, pluralize
-from comity.steps.tables.pandas_types import TEXTS, decode_dictionary
+from comity.steps.tables.pandas_types import STRING_TYPES, decode_dictionary
 
 TimeWindow: TypeAlias = tuple[datetime, datetime]
 """A time from the first to before the second."""
 
-_WHOLE: Final = re.compile(r"-?(0|[1-9][0-9]*)")
-_PARAMETERS: Final = re.compile(r"\s*[\[(<].*", re.DOTALL)
+_INTEGER_PATTERN: Final = re.compile(r"-?(0|[1-9][0-9]*)")
+_TYPE_PARAMETERS_PATTERN: Final = re.compile(r"\s*[\[(<].*", re.DOTALL)
 
-_ARROW_MEANINGS: Final = {
-    word: meaning
-    for meaning, words in {
+_ARROW_TYPE_FAMILIES: Final = {
+    word: family
+    for family, words in {
         "whole": "int8 int16 int32 int64 uint8 uint16 uint32 uint64",
         "float": "halffloat float double",
         "decimal": "decimal32 decimal64 decimal128 decimal256",
@@ -44,9 +44,9 @@ _ARROW_MEANINGS: Final = {
     for word in words.split()
 }
 """Types of Arrow, by their meaning."""
-_MEANINGS: Final = {
-    word: meant
-    for meant, words in (
+_DECLARED_TYPE_FAMILIES: Final = {
+    word: allowed_families
+    for allowed_families, words in (
         ({"whole"}, "int integer bigint smallint tinyint hugeint long short byte"),
         ({"whole"}, "uint uinteger ubigint usmallint utinyint uhugeint"),
         ({"whole"}, "int8 int16 int32 int64 uint8 uint16 uint32 uint64 i8 i16 i32 i64 u8 u16 u32 u64"),
@@ -71,17 +71,17 @@ def get_column_type_names(schema: Any) -> dict[str, str]:
     return {str(field.name): str(_to_logical_type(field.type)) for field in schema}
 
 
-def matches_declared_type(actual: str, wanted: str) -> bool:
+def matches_declared_type(actual: str, expected: str) -> bool:
     """Whether a column of a type, by its name in Arrow, is of the declared type, by its meaning.
 
     `BIGINT`, `Int64` and `integer` are all whole numbers. A column without values fits each type, and each column fits
     a type whose name is not known.
     """
-    meant, meaning = (
-        _MEANINGS.get(_strip_type_parameters(wanted)),
-        _ARROW_MEANINGS.get(_strip_type_parameters(actual)),
+    allowed_families, family = (
+        _DECLARED_TYPE_FAMILIES.get(_strip_type_parameters(expected)),
+        _ARROW_TYPE_FAMILIES.get(_strip_type_parameters(actual)),
     )
-    return meant is None or meaning is None or meaning in meant
+    return allowed_families is None or family is None or family in allowed_families
 
 
 def cast_null_columns_to_string(table: Table, declared: Mapping[str, str]) -> Table:
@@ -89,31 +89,31 @@ def cast_null_columns_to_string(table: Table, declared: Mapping[str, str]) -> Ta
 
     pandas keeps texts as objects, and Arrow finds no type without a value. A declaration of another type prevents it.
     """
-    for place, field in enumerate(table.schema):
+    for position, field in enumerate(table.schema):
         if pa.types.is_null(field.type) and matches_declared_type(
             "string", declared.get(field.name, "string")
         ):
-            table = table.set_column(place, field.name, pa.array([], pa.string()))
+            table = table.set_column(position, field.name, pa.array([], pa.string()))
     return table
 
 
 def _strip_type_parameters(name: str) -> str:
     """The name of a type without its parameters: `timestamp[us]` is a `timestamp`, and `DECIMAL(10, 2)` a `decimal`."""
-    return _PARAMETERS.sub("", name).strip().lower()
+    return _TYPE_PARAMETERS_PATTERN.sub("", name).strip().lower()
 
 
-def _to_logical_type(kind: Any) -> Any:
+def _to_logical_type(data_type: Any) -> Any:
     """A type without its layout in memory."""
-    if pa.types.is_dictionary(kind):
-        return _to_logical_type(kind.value_type)
-    if pa.types.is_large_string(kind):
+    if pa.types.is_dictionary(data_type):
+        return _to_logical_type(data_type.value_type)
+    if pa.types.is_large_string(data_type):
         return pa.string()
-    return pa.binary() if pa.types.is_large_binary(kind) else kind
+    return pa.binary() if pa.types.is_large_binary(data_type) else data_type
 
 
 @redact_errors
 def count_rows_outside_partition(
-    table: Table, column: str, wanted: str | TimeWindow, *, typed: bool = True
+    table: Table, column: str, expected: str | TimeWindow, *, typed: bool = True
 ) -> int:
     """Count the rows whose value in a column is not the wanted key, or not a time within the wanted window.
 
@@ -129,13 +129,13 @@ def count_rows_outside_partition(
     """
     if column not in table.column_names or not table.num_rows:
         return 0
-    inside = _build_partition_mask(table.column(column), wanted, typed=typed)
+    inside = _build_partition_mask(table.column(column), expected, typed=typed)
     return int(table.num_rows - (pc.sum(inside).as_py() or 0))
 
 
 @redact_errors
 def split_into_partitions(
-    value: Any, belongs: Mapping[str, Mapping[str, str | TimeWindow]]
+    value: Any, partition_conditions: Mapping[str, Mapping[str, str | TimeWindow]]
 ) -> dict[str, object]:
     """Split a table into the tables of several partitions, each of the same kind.
 
@@ -146,32 +146,37 @@ def split_into_partitions(
         UnwritableError: the table lacks a column, or a row belongs to none of the partitions.
     """
     table = value if isinstance(value, pd.DataFrame) else convert_to_arrow(value)
-    columns = sorted({column for conditions in belongs.values() for column in conditions})
+    columns = sorted({column for conditions in partition_conditions.values() for column in conditions})
     is_frame = isinstance(table, pd.DataFrame)
     if set(columns).issubset(table.columns if is_frame else table.column_names):
-        named = convert_to_arrow(table[columns].reset_index(drop=True)) if is_frame else table.select(columns)
+        partition_columns = (
+            convert_to_arrow(table[columns].reset_index(drop=True)) if is_frame else table.select(columns)
+        )
     else:
-        named = _evaluate_sql_expressions(convert_to_arrow(value), columns)
-    if named is None:
+        partition_columns = _evaluate_sql_expressions(convert_to_arrow(value), columns)
+    if partition_columns is None:
         raise build_unwritable_error(
             "partitions_not_mapped",
-            f"Cannot split the table into its {len(belongs)} partitions, because `partition_expr` refers to"
+            f"Cannot split the table into its {len(partition_conditions)} partitions,"
+            " because `partition_expr` refers to"
             f" {', '.join(map(repr, columns))}, which is missing from the table. Include the partition"
             " columns, or return a dict that maps each partition key to a table.",
         )
-    left = pa.array([True] * named.num_rows, pa.bool_())
+    unassigned = pa.array([True] * partition_columns.num_rows, pa.bool_())
     tables: dict[str, object] = {}
-    for partition, wanted in belongs.items():
+    for partition, expected in partition_conditions.items():
         # A local time in the hour that comes twice goes to the first of the two.
-        rows = left
-        for column, condition in wanted.items():
-            rows = pc.and_(rows, _build_partition_mask(named.column(column), condition, typed=True))
-        left = pc.and_not(left, rows)
+        rows = unassigned
+        for column, condition in expected.items():
+            rows = pc.and_(
+                rows, _build_partition_mask(partition_columns.column(column), condition, typed=True)
+            )
+        unassigned = pc.and_not(unassigned, rows)
         if is_frame:
             tables[partition] = table[rows.to_numpy(zero_copy_only=False)]
         else:
             tables[partition] = convert_to_kind(table.filter(rows), get_default_table_kind(value))
-    if outside := pc.sum(left).as_py():
+    if outside := pc.sum(unassigned).as_py():
         message = (
             f"Found {pluralize(outside, 'row')} outside this run's partitions, based on the values of"
             f" {', '.join(map(repr, columns))}."
@@ -187,37 +192,37 @@ def _evaluate_sql_expressions(table: Table, expressions: Sequence[str]) -> Table
     duckdb: Any = importlib.import_module("duckdb")
     with duckdb.connect() as connection:
         connection.register("returned", table)
-        chosen = ", ".join(f"{sql} AS c{position}" for position, sql in enumerate(expressions))
+        select_list = ", ".join(f"{sql} AS c{position}" for position, sql in enumerate(expressions))
         try:
-            values = connection.sql(f"SELECT {chosen} FROM returned").to_arrow_table()  # noqa: S608  # the project's own
+            values = connection.sql(f"SELECT {select_list} FROM returned").to_arrow_table()  # noqa: S608  # the project's own
         except duckdb.Error:
             return None
     return values.rename_columns(list(expressions))
 
 
-def _build_partition_mask(values: Any, wanted: str | TimeWindow, *, typed: bool) -> Any:
+def _build_partition_mask(values: Any, expected: str | TimeWindow, *, typed: bool) -> Any:
     """Whether each value of a column is the wanted key, or a time within the wanted window."""
     if pa.types.is_null(values.type):
         return pa.array([False] * len(values), pa.bool_())
     values = decode_dictionary(values)
     inside = (
-        _build_key_mask(values, wanted, typed=typed)
-        if isinstance(wanted, str)
-        else _build_window_mask(values, *wanted)
+        _build_key_mask(values, expected, typed=typed)
+        if isinstance(expected, str)
+        else _build_window_mask(values, *expected)
     )
     return pc.fill_null(inside, fill_value=False).combine_chunks()
 
 
-def _build_key_mask(values: Any, wanted: str, *, typed: bool) -> Any:
-    texts = [wanted]
+def _build_key_mask(values: Any, expected: str, *, typed: bool) -> Any:
+    texts = [expected]
     if not typed:
-        texts += [f"{wanted}.0"] if _WHOLE.fullmatch(wanted) else []
-        texts += [wanted.capitalize()] if wanted in ("true", "false") else []
+        texts += [f"{expected}.0"] if _INTEGER_PATTERN.fullmatch(expected) else []
+        texts += [expected.capitalize()] if expected in ("true", "false") else []
     return pc.is_in(values.cast(pa.string()), value_set=pa.array(texts))
 
 
 def _build_window_mask(values: Any, start: datetime, end: datetime) -> Any:
-    if values.type in TEXTS:
+    if values.type in STRING_TYPES:
         values = pa.chunked_array(
             [pa.Array.from_pandas(pd.to_datetime(values.to_pandas(), format="ISO8601"))]
         )
@@ -226,16 +231,18 @@ def _build_window_mask(values: Any, start: datetime, end: datetime) -> Any:
     first, last = start.astimezone(UTC), end.astimezone(UTC)
     if zone is not None:
         return _build_range_mask(times, first, last)
-    begins = start.replace(tzinfo=None)
-    inside = _build_range_mask(times, begins, end.replace(tzinfo=None))
+    local_start = start.replace(tzinfo=None)
+    inside = _build_range_mask(times, local_start, end.replace(tzinfo=None))
     if start.utcoffset() != end.utcoffset():
         # The clock is changed in this window. If it goes back, the local times of an hour stand for two moments each.
-        near = pc.if_else(_build_range_mask(times, begins, begins + (last - first)), times, None).to_pandas()
-        for summer in (True, False):
-            moments = near.dt.tz_localize(
-                start.tzinfo, ambiguous=np.full(len(near), summer), nonexistent="NaT"
+        near = pc.if_else(
+            _build_range_mask(times, local_start, local_start + (last - first)), times, None
+        ).to_pandas()
+        for is_dst in (True, False):
+            timestamps = near.dt.tz_localize(
+                start.tzinfo, ambiguous=np.full(len(near), is_dst), nonexistent="NaT"
             )
-            inside = pc.or_(inside, pa.array(moments.between(first, last, inclusive="left")))
+            inside = pc.or_(inside, pa.array(timestamps.between(first, last, inclusive="left")))
     return inside
 
 

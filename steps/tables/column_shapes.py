@@ -23,7 +23,7 @@ from comity.steps.tables.table_inspection import find_column_names
 _UUID: Final = pa.binary(16)
 _LABEL_CHARS_MAX: Final = 500
 _YEAR: Final = re.compile(r"[0-9]{4}-")
-_EXTENSIONS: Final[dict[str, ShapeType]] = {
+_EXTENSION_SHAPE_TYPES: Final[dict[str, ShapeType]] = {
     "arrow.json": "nested",
     "arrow.uuid": "text",
     "pandas.period": "time",
@@ -38,17 +38,17 @@ class _ColumnSample:
         self._step, self._cells = 1, 0
 
     def add(self, cells: Any) -> None:
-        filled = _decode_column(cells).drop_null()
-        first, self._cells = self._cells, self._cells + len(filled)
+        non_null = _decode_column(cells).drop_null()
+        first, self._cells = self._cells, self._cells + len(non_null)
         while self._cells > self._step * SHAPE_ROWS:
             self._step *= 2
             self._drop_every_other_value()
-        self.parts.append(filled.take(np.arange(-first % self._step, len(filled), self._step)))
+        self.parts.append(non_null.take(np.arange(-first % self._step, len(non_null), self._step)))
 
     def _drop_every_other_value(self) -> None:
         before = 0
-        for place, part in enumerate(self.parts):
-            self.parts[place] = part.take(np.arange(before % 2, len(part), 2))
+        for position, part in enumerate(self.parts):
+            self.parts[position] = part.take(np.arange(before % 2, len(part), 2))
             before += len(part)
 
     def concatenate(self) -> Any:
@@ -61,13 +61,13 @@ def compute_column_shapes(value: object, names: Collection[str] | None = None) -
     """The shapes of the columns of a table, or of those in `names`. A column that cannot be read has the type `other`.
 
     A lazy table is computed once more. A reader of Arrow is left unread. A relation of DuckDB over such a reader is
-    used up, so pass the first result of `read_twice`.
+    used up, so pass the first result of `tee_table`.
     """
     samples: dict[str, _ColumnSample] = {}
     unreadable = set[str]()
     with suppress(Exception):
-        listed = value.columns if isinstance(value, ParquetTable) else find_column_names(value)
-        samples = {name: _ColumnSample() for name in listed or ()}
+        all_names = value.columns if isinstance(value, ParquetTable) else find_column_names(value)
+        samples = {name: _ColumnSample() for name in all_names or ()}
     with suppress(Exception):
         for column in _iter_columns(value, names):
             sample = samples.setdefault(column.name, _ColumnSample())
@@ -85,8 +85,8 @@ def compute_column_shapes(value: object, names: Collection[str] | None = None) -
 
 def _iter_columns(value: Any, names: Collection[str] | None) -> Iterator[LazyColumn]:
     if isinstance(value, ParquetTable):
-        chosen = [name for name in value.columns if names is None or name in names]
-        for table in chain([value.schema.empty_table()], value.iter_column_batches(chosen)):
+        selected = [name for name in value.columns if names is None or name in names]
+        for table in chain([value.schema.empty_table()], value.iter_column_batches(selected)):
             yield from iter_in_memory_columns(table)
     elif is_batch_reader(value):
         yield from iter_in_memory_columns(value.schema.empty_table())
@@ -102,10 +102,10 @@ def _decode_column(cells: Any) -> Any:
     return cells
 
 
-def compute_shape(name: str, sample: Any, known: ShapeType | None = None) -> ColumnShape:
+def compute_shape(name: str, sample: Any, known_type: ShapeType | None = None) -> ColumnShape:
     """The shape of some cells in Arrow. `known` is their type if an engine has given them as texts."""
     cells = sample.drop_null()
-    kind = known or _classify_type(cells.type)
+    kind = known_type or _classify_type(cells.type)
     if kind in ("whole", "fraction"):
         return _compute_numeric_shape(name, cells, kind)
     if kind == "text":
@@ -123,10 +123,10 @@ def compute_shape(name: str, sample: Any, known: ShapeType | None = None) -> Col
     )
 
 
-def _classify_type(kind: Any) -> ShapeType:
-    if isinstance(kind, pa.BaseExtensionType):
-        return _EXTENSIONS.get(kind.extension_name, "other")
-    tests: dict[ShapeType, tuple[Any, ...]] = {
+def _classify_type(data_type: Any) -> ShapeType:
+    if isinstance(data_type, pa.BaseExtensionType):
+        return _EXTENSION_SHAPE_TYPES.get(data_type.extension_name, "other")
+    predicates_by_type: dict[ShapeType, tuple[Any, ...]] = {
         "text": (pa.types.is_string, pa.types.is_large_string, _UUID.equals),
         "whole": (pa.types.is_integer,),
         "fraction": (pa.types.is_floating, pa.types.is_decimal),
@@ -134,8 +134,8 @@ def _classify_type(kind: Any) -> ShapeType:
         "boolean": (pa.types.is_boolean,),
         "nested": (pa.types.is_nested,),
     }
-    for name, questions in tests.items():
-        if any(question(kind) for question in questions):
+    for name, predicates in predicates_by_type.items():
+        if any(predicate(data_type) for predicate in predicates):
             return name
     return "other"
 

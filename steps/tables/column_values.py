@@ -39,13 +39,13 @@ ENGINE_ROWS: Final = 100_000
 """Rows of an output in a database or in Spark that are fetched to be compared. Such a table may have billions."""
 UNNAMED_INDEX: Final = "(index)"
 """Stands for an index of pandas without a name. A project's own store may keep it, and no permit can name it."""
-_HASHED_TOGETHER: Final = 16_384
+_HASH_BATCH_SIZE: Final = 16_384
 """So many texts stay in the cache of the processor."""
-_WORD: Final = 8
+_WORD_BYTES: Final = 8
 _SHORT_BYTES: Final = 128
 """Longer texts are hashed one by one, because each word of the longest text costs one pass over an array."""
 _MIXER: Final = np.uint64(0x9E3779B97F4A7C15)
-_MASKS: Final = np.array([(1 << 8 * size) - 1 for size in range(_WORD + 1)], "uint64")
+_MASKS: Final = np.array([(1 << 8 * size) - 1 for size in range(_WORD_BYTES + 1)], "uint64")
 _UUID_BYTES: Final = 16
 
 
@@ -58,7 +58,7 @@ class LazyColumn:
     read: Callable[[], Any]
 
 
-def iter_in_memory_columns(value: Any, *, unchanging: bool = False) -> Iterator[LazyColumn]:
+def iter_in_memory_columns(value: Any, *, snapshot: bool = False) -> Iterator[LazyColumn]:
     """The columns of the tables in a value. Nothing is computed or consumed, so a lazy table has none.
 
     With `unchanging`, the columns keep their cells if somebody changes the value.
@@ -70,11 +70,11 @@ def iter_in_memory_columns(value: Any, *, unchanging: bool = False) -> Iterator[
             yield LazyColumn(
                 str(cells.name),
                 len(frame),
-                partial(_convert_series_to_arrow, cells.copy() if unchanging else cells),
+                partial(_convert_series_to_arrow, cells.copy() if snapshot else cells),
             )
     elif kind == ARROW:
-        for place, name in enumerate(value.column_names):
-            yield LazyColumn(name, len(value), partial(value.select([place]).column, 0))
+        for position, name in enumerate(value.column_names):
+            yield LazyColumn(name, len(value), partial(value.select([position]).column, 0))
     elif kind == POLARS:
         yield from (
             LazyColumn(cells.name, len(cells), cells.clone().to_arrow) for cells in value.get_columns()
@@ -85,10 +85,10 @@ def iter_in_memory_columns(value: Any, *, unchanging: bool = False) -> Iterator[
         )
     elif _is_table_mapping(value):
         for part in value.values():
-            yield from iter_in_memory_columns(part, unchanging=unchanging)
+            yield from iter_in_memory_columns(part, snapshot=snapshot)
     elif value.__class__ in (dict, list, tuple) and find_column_names(value):
         for part in value if any(map(is_table, value)) else [_convert_rows_to_frame(value)]:
-            yield from iter_in_memory_columns(part, unchanging=unchanging)
+            yield from iter_in_memory_columns(part, snapshot=snapshot)
 
 
 def _iter_index_columns(index: Any) -> Iterator[Any]:
@@ -149,7 +149,7 @@ def tee_table(value: Any) -> tuple[object, object]:
 
 def _iter_query_batches(query: Any) -> Iterator[Any]:
     if is_duckdb_relation(query):
-        # `source_of` would refuse types that only the project's own store can keep.
+        # `get_batch_source` would refuse types that only the project's own store can keep.
         return map(pa.table, pa.RecordBatchReader.from_stream(query))
     source = get_batch_source(query)
     return source.read(None) if source is not None else iter([query.collect()])
@@ -163,15 +163,17 @@ def _is_exhausted(relation: Any) -> bool:
 
 
 def iter_computed_columns(value: Any) -> Iterator[LazyColumn]:
-    """As `columns_in_memory`, also for a query or a stored table, which are read in batches.
+    """As `iter_in_memory_columns`, also for a query or a stored table, which are read in batches.
 
     Raises:
         UnwritableError: a query fails, or would give no rows to the next reader.
     """
-    if is_spark_batch_frame(frame := value.frame if isinstance(value, InspectedTable) else value):
+    if is_spark_batch_frame(frame := value.spark_frame if isinstance(value, InspectedTable) else value):
         yield from iter_in_memory_columns(frame.limit(ENGINE_ROWS).toPandas())
     elif isinstance(value, InspectedTable):
-        yield from (column for part in value.parts(value.names) for column in iter_in_memory_columns(part))
+        yield from (
+            column for part in value.read_columns(value.names) for column in iter_in_memory_columns(part)
+        )
     elif _is_table_mapping(value):
         for part in value.values():
             yield from iter_computed_columns(part)
@@ -241,8 +243,8 @@ def normalize_to_strings(cells: Any) -> Any:
     if pc.any(pc.ends_with(texts, ".0")).as_py():
         # pandas writes whole numbers so if one is missing.
         texts = pc.replace_substring_regex(texts, r"^(-?\d+)\.0$", r"\1")
-    is_filled = pc.not_equal(pc.binary_length(texts), 0)
-    return texts if pc.all(is_filled).as_py() else texts.filter(is_filled)
+    is_non_empty = pc.not_equal(pc.binary_length(texts), 0)
+    return texts if pc.all(is_non_empty).as_py() else texts.filter(is_non_empty)
 
 
 def concatenate_string_bytes(texts: Any) -> bytes:
@@ -264,8 +266,8 @@ def _normalize_for_string_cast(cells: Any) -> Any:
         cells = cells.cast(pa.timestamp("us"), safe=False)
         if (days := cells.cast(pa.date32())).cast(cells.type).equals(cells):
             return days
-        moments = cells.cast(pa.large_string())
-        return pc.replace_substring(pc.replace_substring(moments, ".000000", ""), " 00:00:00", "")
+        timestamps = cells.cast(pa.large_string())
+        return pc.replace_substring(pc.replace_substring(timestamps, ".000000", ""), " 00:00:00", "")
     if pa.types.is_floating(kind) or pa.types.is_decimal(kind):
         cells = cells.filter(pc.invert(pc.is_nan(cells)))
         with contextlib.suppress(pa.ArrowInvalid):
@@ -285,13 +287,15 @@ def _normalize_for_string_cast(cells: Any) -> Any:
 def may_contain_any(cells: Any, texts: Any) -> bool:
     """Whether a leaf may have one of some texts of `spelled`. Numbers and moments are compared as they are."""
     kind = cells.type
-    is_moment = pa.types.is_timestamp(kind) or pa.types.is_date(kind)
-    if is_moment or pa.types.is_integer(kind) or pa.types.is_float64(kind):
-        common = pa.timestamp("us") if is_moment else pa.float64()
-        form = r"^\d{4}-\d\d-\d\d( [\d:.]+)?$" if is_moment else r"^-?\d+(\.\d+)?(e[+-]?\d+)?$"
+    is_temporal = pa.types.is_timestamp(kind) or pa.types.is_date(kind)
+    if is_temporal or pa.types.is_integer(kind) or pa.types.is_float64(kind):
+        common = pa.timestamp("us") if is_temporal else pa.float64()
+        pattern = r"^\d{4}-\d\d-\d\d( [\d:.]+)?$" if is_temporal else r"^-?\d+(\.\d+)?(e[+-]?\d+)?$"
         with contextlib.suppress(pa.ArrowException):
-            wanted = texts.filter(pc.match_substring_regex(texts, form)).cast(common)
-            return bool(len(wanted) and pc.any(pc.is_in(cells.cast(common, safe=False), wanted)).as_py())
+            candidates = texts.filter(pc.match_substring_regex(texts, pattern)).cast(common)
+            return bool(
+                len(candidates) and pc.any(pc.is_in(cells.cast(common, safe=False), candidates)).as_py()
+            )
     return bool(pc.any(pc.is_in(normalize_to_strings(deduplicate_if_repetitive(cells)), texts)).as_py())
 
 
@@ -299,15 +303,17 @@ def deduplicate_if_repetitive(cells: Any) -> Any:
     """The distinct values of a leaf of texts that seems to have few; otherwise the leaf."""
     if cells.type not in (pa.string(), pa.large_string()):
         return cells
-    head = cells.slice(0, _HASHED_TOGETHER)
+    head = cells.slice(0, _HASH_BATCH_SIZE)
     return pa.chunked_array([pc.unique(cells)]) if 2 * len(pc.unique(head)) < len(head) else cells
 
 
 def sample_non_null(cells: Any, size: int) -> Any:
     """At most so many filled cells, from all over an array."""
-    filled = cells.drop_null()
+    non_null = cells.drop_null()
     return (
-        filled if len(filled) <= size else filled.take(np.linspace(0, len(filled) - 1, size).astype("int64"))
+        non_null
+        if len(non_null) <= size
+        else non_null.take(np.linspace(0, len(non_null) - 1, size).astype("int64"))
     )
 
 
@@ -327,23 +333,23 @@ def hash_strings(texts: Any | Sequence[str]) -> Any:
     array: Any = pa.array(texts, pa.large_string()) if isinstance(texts, Sequence) else texts
     if not len(array):
         return np.zeros(0, "uint64")
-    if len(array) > _HASHED_TOGETHER:
+    if len(array) > _HASH_BATCH_SIZE:
         return np.concatenate(
-            [hash_strings(array.slice(at, _HASHED_TOGETHER)) for at in range(0, len(array), _HASHED_TOGETHER)]
+            [hash_strings(array.slice(at, _HASH_BATCH_SIZE)) for at in range(0, len(array), _HASH_BATCH_SIZE)]
         )
     array = _strip_integer_prefixes(array)
     bounds = np.frombuffer(array.buffers()[1], "int64")[array.offset :][: len(array) + 1]
-    padded = concatenate_string_bytes(array) + bytes(_WORD)
-    words: Any = np.ndarray(len(padded) - _WORD + 1, "<u8", padded, strides=(1,))
+    padded = concatenate_string_bytes(array) + bytes(_WORD_BYTES)
+    words: Any = np.ndarray(len(padded) - _WORD_BYTES + 1, "<u8", padded, strides=(1,))
     starts, sizes = bounds[:-1] - bounds[0], np.diff(bounds)
     hashes = sizes.astype("uint64") * _MIXER
     long = np.flatnonzero(sizes > _SHORT_BYTES)
     hashes[long] = np.array(list(map(hash, array.take(long).to_pylist())), "int64").view("uint64")
     sizes[long] = 0
     shortest = sizes.min()
-    for start in range(0, sizes.max(), _WORD):
+    for start in range(0, sizes.max(), _WORD_BYTES):
         rows: Any = slice(None) if start < shortest else np.flatnonzero(sizes > start)
-        word = words[starts[rows] + start] & _MASKS[np.minimum(sizes[rows] - start, _WORD)]
+        word = words[starts[rows] + start] & _MASKS[np.minimum(sizes[rows] - start, _WORD_BYTES)]
         word ^= hashes[rows]
         for _ in range(2):
             word *= _MIXER

@@ -39,7 +39,7 @@ _IBAN_LABEL: Final = re.sub("[a-z]", lambda char: f"[{char[0]}{char[0].upper()}]
 """The engines have no common flag for case-insensitive matching."""
 _GAP: Final = "[^!-,0-~]"
 """Covers whitespace, hyphens, dots, and slashes, without escapes that differ between engines."""
-CANDIDATES: Final[Mapping[ContactKind, str]] = {
+CANDIDATE_PATTERNS: Final[Mapping[ContactKind, str]] = {
     "e-mail addresses": r"(@|\\u0040|%40)[^ @]+\.[^ -@]",
     "telephone numbers": r"(\+|\\u002[bB]) ?[(]?[1-9]([^0-9A-Za-z]*[0-9]){8}",
     "IBANs": (
@@ -55,11 +55,11 @@ CANDIDATES: Final[Mapping[ContactKind, str]] = {
 """Each normalized row with a finding matches the pattern of its kind, in RE2, Java, PostgreSQL, and Snowflake."""
 _ESCAPED_IBAN: Final = _WORD_START + rf"[A-Za-z]{{2}}[ .-]?[0-9]{{2}}({_GAP}*[0-9A-Za-z]){{0,10}}{_GAP}*\\"
 """The start of an IBAN, up to a JSON escape that may stand for a line break or a slash."""
-ANY_CANDIDATE: Final = "|".join(
-    [*CANDIDATES.values(), _TYPOGRAPHIC.pattern, _ESCAPED_TYPOGRAPHIC, _ESCAPED_IBAN]
+ANY_CANDIDATE_PATTERN: Final = "|".join(
+    [*CANDIDATE_PATTERNS.values(), _TYPOGRAPHIC.pattern, _ESCAPED_TYPOGRAPHIC, _ESCAPED_IBAN]
 )
 """Engines don't normalize text, so they also return every row that `normalize_typography` would change."""
-LOOKALIKES: Final[Mapping[ContactKind, str]] = {
+LOOKALIKE_PATTERNS: Final[Mapping[ContactKind, str]] = {
     "e-mail addresses": r"^[^@]*@(v?[0-9]+\.[0-9][^@]*|[0-9]+x\.(png|jpe?g|gif|svg|webp)([?,)][^@]*)?)$",
     "telephone numbers": r"^[^+]*\+[0-9]{5,}\.[0-9][^+]*$",
     "IBANs": r"^([0-9a-f]{32,}|[0-9A-F]{32,})$",
@@ -75,7 +75,7 @@ _DOMAIN: Final = re.compile(
     r"(?!v?\d+\.\d|[1-4]x\.(?!(?i:com|net|org|[a-z]{2})\b))(?:[^\W_][\w-]*\.)+(xn--[\w-]+|[^\W\d_]{2,})(?!\w)"
 )
 """No version, as in `pkg@1.2.3-rc.final`, and no scale of a picture, as in `logo@2x.png`."""
-_FILE_ENDINGS: Final = re.compile(
+_FILE_EXTENSIONS: Final = re.compile(
     r"png|jpe?g|gif|svg|webp|avif|heic|tiff?|bmp|ico|pdf|css|[cm]?js|json|csv|txt|html?|t?gz|service"
 )
 """No top-level domain has one of these names."""
@@ -157,18 +157,18 @@ def normalize_contact_value(value: str) -> str:
 
 def _find_email_addresses(text: str) -> Iterator[str]:
     names = reversed(_BEFORE_AT.findall(text[::-1]))
-    domain_in = cache(_extract_domain)
-    for backwards, after in zip(names, _AFTER_AT.findall(text), strict=True):
-        if not (domain := domain_in(after)):
+    extract_domain = cache(_extract_domain)
+    for reversed_name, after in zip(names, _AFTER_AT.findall(text), strict=True):
+        if not (domain := extract_domain(after)):
             continue
-        if name := backwards[::-1].lstrip(".'-"):
+        if name := reversed_name[::-1].lstrip(".'-"):
             yield f"{name}@{domain}".lower()
 
 
 def _extract_domain(text: str) -> str:
     if not (match := _DOMAIN.match(text)):
         return ""
-    return "" if _FILE_ENDINGS.fullmatch(match[1].lower()) else match[0]
+    return "" if _FILE_EXTENSIONS.fullmatch(match[1].lower()) else match[0]
 
 
 def _detach_plus_signs(text: str) -> str:
@@ -193,33 +193,37 @@ def _find_telephone_numbers(text: str) -> Iterator[str]:
             yield number
 
 
-def _parse_ambiguous_number(whole: str, written: str, operand: str) -> str:
+def _parse_ambiguous_number(full_match: str, number_text: str, operand: str) -> str:
     """Return the digits of an assigned number, or an empty string if the text reads as arithmetic.
 
     `operand` is the last character of the word before a free-standing plus sign, if there is such a word.
     """
-    if _DECIMAL.fullmatch(written):
+    if _DECIMAL.fullmatch(number_text):
         return ""
-    groups, numbers = _split_phone_number(written)
-    if _AMOUNT.fullmatch(written):
+    groups, numbers = _split_phone_number(number_text)
+    if _AMOUNT.fullmatch(number_text):
         numbers = [digits for digits in numbers if len(digits) > _AMOUNT_DIGITS_MAX and not operand.isdigit()]
-    if operand or "." in written:
+    if operand or "." in number_text:
         numbers = [digits for digits in numbers if groups[0] == str(_parse_phone_number(digits).country_code)]
-    return "" if any(_find_unambiguous_numbers(whole)) else next(filter(_is_valid_phone_number, numbers), "")
+    return (
+        ""
+        if any(_find_unambiguous_numbers(full_match))
+        else next(filter(_is_valid_phone_number, numbers), "")
+    )
 
 
-def _split_phone_number(written: str) -> tuple[list[str], list[str]]:
+def _split_phone_number(number_text: str) -> tuple[list[str], list[str]]:
     """Return the groups of digits, and the possible telephone numbers that they start with, longest first."""
-    groups = re.findall("[0-9]+", written.replace("(0)", " "))
+    groups = re.findall("[0-9]+", number_text.replace("(0)", " "))
     # Another number may follow the telephone number.
     starts = ("".join(groups[:end]) for end in range(len(groups), 0, -1))
     return groups, [digits for digits in starts if _is_possible_phone_length(digits[:4], len(digits))]
 
 
 def _find_unambiguous_numbers(text: str) -> Iterator[str]:
-    for written in dict.fromkeys(_TELEPHONE.findall(text)):
-        groups, numbers = _split_phone_number(written)
-        is_amount = bool(_AMOUNT.fullmatch(written))
+    for number_text in dict.fromkeys(_TELEPHONE.findall(text)):
+        groups, numbers = _split_phone_number(number_text)
+        is_amount = bool(_AMOUNT.fullmatch(number_text))
         if is_amount:
             numbers = [digits for digits in numbers if len(digits) > _AMOUNT_DIGITS_MAX]
         valid = next(filter(_is_valid_phone_number, numbers), None)

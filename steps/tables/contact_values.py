@@ -1,6 +1,6 @@
 """Searches all rows of a column for contact and account data, and tells the kind of a copied value by its form.
 
-`text_bytes` cuts out the pieces that may be such data, and `contact_texts` reads only those.
+`text_bytes` cuts out the pieces that may be such data, and `contact_patterns` reads only those.
 Importing this module imports pyarrow.
 """
 
@@ -28,10 +28,10 @@ from comity.steps.tables.column_values import (
     sample_non_null,
 )
 from comity.steps.tables.contact_patterns import (
-    ANY_CANDIDATE,
-    CANDIDATES,
+    ANY_CANDIDATE_PATTERN,
+    CANDIDATE_PATTERNS,
     FINDERS,
-    LOOKALIKES,
+    LOOKALIKE_PATTERNS,
     ROW_SEPARATOR,
     normalize_contact_value,
 )
@@ -39,22 +39,22 @@ from comity.steps.tables.text_bytes import TextBytes
 
 SAMPLE_CELLS: Final = 1_000
 """Cells of a column by which its kind is told."""
-_SEARCHED_BYTES: Final = 1_048_576
+_SEARCH_BLOCK_BYTES: Final = 1_048_576
 """So much text is searched together. Its masks stay in the cache of the processor."""
-_PIECES: Final = {
+_SNIPPET_EXTRACTORS: Final = {
     "e-mail addresses": TextBytes.extract_email_candidates,
     "telephone numbers": TextBytes.extract_phone_candidates,
     "IBANs": TextBytes.extract_iban_candidates,
 }
 _ADDRESS: Final = re.compile(r"[^@\s]{1,64}@(?:[\w-]{1,63}\.){1,8}[^\W\d_]{2,63}")
 _SEPARATORS: Final = ' \t\r\n,;:<>()[]{}"|'
-_BETWEEN_ADDRESSES: Final = "[{}]+".format("".join(f"\\x{ord(sign):02x}" for sign in _SEPARATORS))
+_ADDRESS_SEPARATOR_PATTERN: Final = "[{}]+".format("".join(f"\\x{ord(char):02x}" for char in _SEPARATORS))
 _TELEPHONE: Final = re.compile(
     r"\+[1-9](?:[ ()./-]{0,2}\d){7,14}|\(?0\d{1,5}[ )/-]{1,3}\d(?:[ -]?\d){5,10}"
     r"|(?:1[ -])?\(?\d{3}(?:\) ?|[ .-])\d{3}[ .-]\d{4}"
 )
 """With a country code, with an area code that begins with 0, or as in North America. Bare digits could be any id."""
-_NO_TELEPHONE: Final = re.compile(r"\d\d[ -]\d\d[ -]\d{4}|\+\d+\.\d+")
+_TELEPHONE_LOOKALIKE: Final = re.compile(r"\d\d[ -]\d\d[ -]\d{4}|\+\d+\.\d+")
 _IBAN: Final = re.compile(r"[a-z]{2}[0-9]{2}[a-z0-9]{11,30}")
 _IBAN_MODULUS: Final = 97
 
@@ -92,7 +92,7 @@ class PiiScanner:
         for kind, values in self._values.items():
             if len(values) >= FINDINGS_MAX:
                 continue
-            for value in FINDERS[kind](_join_candidates(_PIECES[kind](text), kind)):
+            for value in FINDERS[kind](_join_candidates(_SNIPPET_EXTRACTORS[kind](text), kind)):
                 if value not in self._harmless:
                     values.add(value)
                 if len(values) >= FINDINGS_MAX:
@@ -113,23 +113,25 @@ def _iter_text_arrays(values: Any) -> Iterator[Any]:
 
 
 def _iter_blocks(cells: Any) -> Iterator[Any]:
-    """The rows in arrays of about `_SEARCHED_BYTES`."""
+    """The rows in arrays of about `_SEARCH_BLOCK_BYTES`."""
     if not len(cells):
         return
     sizes: Any = np.cumsum(pc.binary_length(cells).to_numpy() + 1)
-    starts: list[int] = sizes.searchsorted(range(0, sizes[-1], _SEARCHED_BYTES)).tolist()
+    starts: list[int] = sizes.searchsorted(range(0, sizes[-1], _SEARCH_BLOCK_BYTES)).tolist()
     for start, end in pairwise(sorted({*starts, len(cells)})):
         block = cells[start:end]
         yield block.chunk(0) if block.num_chunks == 1 else block.combine_chunks()
 
 
-def _join_candidates(pieces: Any, kind: ContactKind) -> str:
+def _join_candidates(snippets: Any, kind: ContactKind) -> str:
     """The distinct pieces that may be of a kind, joined into one text."""
-    if not len(pieces):
+    if not len(snippets):
         return ""
-    pieces = pc.unique(pieces)
-    pieces = pieces.filter(pc.invert(pc.match_substring_regex(pieces, LOOKALIKES[kind])))
-    lines: list[bytes] = pieces.filter(pc.match_substring_regex(pieces, CANDIDATES[kind])).to_pylist()
+    snippets = pc.unique(snippets)
+    snippets = snippets.filter(pc.invert(pc.match_substring_regex(snippets, LOOKALIKE_PATTERNS[kind])))
+    lines: list[bytes] = snippets.filter(
+        pc.match_substring_regex(snippets, CANDIDATE_PATTERNS[kind])
+    ).to_pylist()
     return ROW_SEPARATOR.encode().join(lines).decode(errors="replace")
 
 
@@ -137,22 +139,22 @@ def _filter_valid_utf8(cells: Any) -> Any:
     """The cells in UTF-8. Other bytes, such as pictures, have the form of an address by chance."""
     with suppress(pa.ArrowInvalid):
         return cells.cast(pa.large_string()).cast(pa.large_binary())
-    candidates: list[bytes] = cells.filter(pc.match_substring_regex(cells, ANY_CANDIDATE)).to_pylist()
+    candidates: list[bytes] = cells.filter(pc.match_substring_regex(cells, ANY_CANDIDATE_PATTERN)).to_pylist()
     texts = [cell for cell in candidates if cell.decode(errors="ignore").encode() == cell]
     return pa.chunked_array([texts], pa.large_binary())
 
 
 def detect_contact_kind(batches: Iterable[Any]) -> ContactKind | None:
     """The kind of which a column has most, as advice. A column of national telephone numbers counts too."""
-    search, is_national = PiiScanner(), False
+    scanner, is_national = PiiScanner(), False
     for cells in batches:
-        search.add(cells)
+        scanner.add(cells)
         samples = (
             pc.unique(normalize_to_strings(sample_non_null(leaf, SAMPLE_CELLS)))
             for leaf in _iter_text_arrays(cells)
         )
         is_national |= "telephone numbers" in map(find_majority_contact_kind, samples)
-    if findings := search.count_findings():
+    if findings := scanner.count_findings():
         return max(findings, key=findings.__getitem__)
     return "telephone numbers" if is_national else None
 
@@ -173,9 +175,9 @@ def classify_contact_value(text: str) -> ContactKind | None:
     if _ADDRESS.fullmatch(text):
         return "e-mail addresses"
     if _TELEPHONE.fullmatch(text):
-        return None if _NO_TELEPHONE.fullmatch(text) else "telephone numbers"
+        return None if _TELEPHONE_LOOKALIKE.fullmatch(text) else "telephone numbers"
     if _IBAN.fullmatch(compact := text.replace(" ", "")):
-        number = int("".join(str(int(sign, 36)) for sign in compact[4:] + compact[:4]))
+        number = int("".join(str(int(char, 36)) for char in compact[4:] + compact[:4]))
         return "IBANs" if number % _IBAN_MODULUS == 1 else None
     return None
 
@@ -194,9 +196,9 @@ def find_majority_contact_kind(texts: Any) -> ContactKind | None:
 def extract_embedded_addresses(texts: Any) -> Any:
     """The words with an `@` in texts that have other words, too."""
     data = concatenate_string_bytes(texts)
-    if b"@" not in data or not any(sign.encode() in data for sign in _SEPARATORS):
+    if b"@" not in data or not any(char.encode() in data for char in _SEPARATORS):
         return texts[:0]
-    marked = texts.filter(pc.match_substring(texts, "@"))
-    prose = marked.filter(pc.match_substring_regex(marked, _BETWEEN_ADDRESSES))
-    words = pc.split_pattern_regex(prose, _BETWEEN_ADDRESSES).flatten()
+    with_at_sign = texts.filter(pc.match_substring(texts, "@"))
+    prose = with_at_sign.filter(pc.match_substring_regex(with_at_sign, _ADDRESS_SEPARATOR_PATTERN))
+    words = pc.split_pattern_regex(prose, _ADDRESS_SEPARATOR_PATTERN).flatten()
     return pc.utf8_trim(words.filter(pc.match_substring(words, "@")), ".!?'")

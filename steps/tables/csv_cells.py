@@ -33,7 +33,7 @@ import numpy as np
 
 from comity.steps.tables import duckdb_types
 from comity.steps.tables.formats import build_unwritable_error
-from comity.steps.tables.pandas_types import TEXTS, convert_to_pandas, decode_dictionary, pa, pc, pd
+from comity.steps.tables.pandas_types import STRING_TYPES, convert_to_pandas, decode_dictionary, pa, pc, pd
 
 arrow_csv: Any = importlib.import_module("pyarrow.csv")
 
@@ -42,40 +42,41 @@ BLOCK_BYTES: Final = 1_048_576
 ROW_BYTES_MAX: Final = 64 * 1_048_576
 """Longest row, because a block has to hold a whole row."""
 
-MISSING: Final = [*arrow_csv.ConvertOptions().null_values, "None", "<NA>"]
+MISSING_VALUES: Final = [*arrow_csv.ConvertOptions().null_values, "None", "<NA>"]
 """Cells that pandas reads as missing values."""
-_EXACT: Final[dict[str, Any]] = (
+_EXACT_FLOAT_OPTIONS: Final[dict[str, Any]] = (
     {} if tuple(map(int, pd.__version__.split(".")[:2])) >= (3, 1) else {"float_precision": "round_trip"}
 )
 """Makes pandas read floats to the last digit. From 3.1 on, pandas always does this, and warns about the option."""
 _HEAD_ROWS: Final = 1_000
 """Rows that settle most columns of texts."""
-_WHOLE: Final = r"(0|[1-9][0-9]*)"
+_INTEGER: Final = r"(0|[1-9][0-9]*)"
 _NUMBER: Final = (
-    rf"^\s*[+-]?({_WHOLE}(e[+-]?[0-9]+|E[+-][0-9]+)?|{_WHOLE}?\.[0-9]*([eE][+-]?[0-9]+)?|[iI]nf(inity)?)\s*$"
+    rf"^\s*[+-]?({_INTEGER}(e[+-]?[0-9]+|E[+-][0-9]+)?|{_INTEGER}?\.[0-9]*([eE][+-]?[0-9]+)?"
+    r"|[iI]nf(inity)?)\s*$"
 )
 """A number as programs write it. `01067` and `1E10` are codes: no program writes a number like that."""
-_DIALLED: Final = r"^\s*\+[0-9]+\s*$"
-_SIGNED: Final = r"^\s*(-[0-9.]|[+]?[0-9]*\.[0-9])"
+_PHONE_LIKE: Final = r"^\s*\+[0-9]+\s*$"
+_NEGATIVE_OR_FRACTION: Final = r"^\s*(-[0-9.]|[+]?[0-9]*\.[0-9])"
 """`+4922147800` is a telephone number, unless a negative number or a fraction stands in its column."""
-_TRUTHS: Final = ["True", "False", "TRUE", "FALSE", "true", "false"]
+_BOOLEAN_STRINGS: Final = ["True", "False", "TRUE", "FALSE", "true", "false"]
 _CELL: Final = re.compile(rb'(?:\xef\xbb\xbf)?(?:"((?:[^"]|"")*)"|[^,\r\n]*)(,|\r\n|\r|\n|\Z)')
 
-_AS_WRITTEN: Final = b"comity: cells of a CSV file"
+_RAW_CELLS_KEY: Final = b"comity: cells of a CSV file"
 """Marks a table whose texts are the cells of a file, in its metadata. The entry lists the quoted columns."""
-_PARSING: Final = arrow_csv.ParseOptions(newlines_in_values=True)
+_PARSE_OPTIONS: Final = arrow_csv.ParseOptions(newlines_in_values=True)
 
-_SEARCHED_BYTES: Final = 16 * 1_048_576
+_SCAN_BLOCK_BYTES: Final = 16 * 1_048_576
 """Bytes that are searched for quotes at once."""
 _NEEDS_QUOTES: Final = re.compile(r'[",\r\n]')
 _QUOTE, _COMMA, _LINE, _RETURN = b'",\n\r'
-_NOTHING: Final = "NA"
+_SINGLE_COLUMN_NULL: Final = "NA"
 """A missing cell in a table of one column, in which an empty line would be no row."""
 _ZONE: Final = r"([+-]\d\d)(\d\d)$"
-_MOMENT: Final = r"^(\d{4}-\d\d-\d\d($|[T ]\d\d:\d\d)|\d\d:\d\d:\d\d)"
-_WHOLE_END: Final = 2**64
+_ISO_DATETIME: Final = r"^(\d{4}-\d\d-\d\d($|[T ]\d\d:\d\d)|\d\d:\d\d:\d\d)"
+_INTEGER_LIMIT: Final = 2**64
 """pandas reads whole numbers from here on as text."""
-_MOMENTS: Final = (
+_TEMPORAL_TYPES: Final = (
     pa.date32(),
     *(pa.timestamp(unit, tz=zone) for zone in (None, "UTC") for unit in ("us", "ns")),
 )
@@ -112,11 +113,11 @@ def read_csv_strings(
     Raises:
         ValueError: a row has more or fewer cells than the header, is longer than `ROW_BYTES_MAX`, or is no UTF-8.
     """
-    wanted = set(columns)
+    requested = set(columns)
     # By position, because two columns may have the same name.
-    read = [position for position, name in enumerate(names) if name in wanted] or [0]
-    table = _read_columns(data, len(names), read, null_values=[""], strings_can_be_null=empty_is_none)
-    return table.rename_columns([names[position] for position in read])
+    positions = [position for position, name in enumerate(names) if name in requested] or [0]
+    table = _read_columns(data, len(names), positions, null_values=[""], strings_can_be_null=empty_is_none)
+    return table.rename_columns([names[position] for position in positions])
 
 
 def read_string_frame(data: bytes) -> Any:
@@ -126,27 +127,27 @@ def read_string_frame(data: bytes) -> Any:
 
 def iter_csv_batches(file: Any, schema: Any) -> Iterator[Any]:
     """The cells of an open file as texts, in batches. An empty cell without quotes is missing."""
-    reading = arrow_csv.ReadOptions(block_size=4 * BLOCK_BYTES, column_names=schema.names)
-    converting = arrow_csv.ConvertOptions(
+    read_options = arrow_csv.ReadOptions(block_size=4 * BLOCK_BYTES, column_names=schema.names)
+    convert_options = arrow_csv.ConvertOptions(
         column_types=schema, null_values=[""], strings_can_be_null=True, quoted_strings_can_be_null=False
     )
-    for number, batch in enumerate(arrow_csv.open_csv(file, reading, _PARSING, converting)):
+    for number, batch in enumerate(arrow_csv.open_csv(file, read_options, _PARSE_OPTIONS, convert_options)):
         # The first row is the header.
         yield pa.Table.from_batches([batch]).slice(0 if number else 1)
 
 
-def _read_columns(data: bytes, width: int, positions: Iterable[int], **missing: Any) -> Any:
+def _read_columns(data: bytes, width: int, positions: Iterable[int], **null_options: Any) -> Any:
     """Some columns of a CSV file as text. `missing` are Arrow's options about the cells that count as missing."""
-    keys, wanted = list(map(str, range(width))), list(map(str, positions))
-    converting = arrow_csv.ConvertOptions(
-        include_columns=wanted, column_types=dict.fromkeys(wanted, pa.string()), **missing
+    keys, selected_keys = list(map(str, range(width))), list(map(str, positions))
+    convert_options = arrow_csv.ConvertOptions(
+        include_columns=selected_keys, column_types=dict.fromkeys(selected_keys, pa.string()), **null_options
     )
 
     def parse(block_bytes: int) -> Any:
         # Threads cost more than they save in a file of one block.
         threads = len(data) > BLOCK_BYTES
-        reading = arrow_csv.ReadOptions(use_threads=threads, block_size=block_bytes, column_names=keys)
-        return arrow_csv.read_csv(_strip_header(data), reading, _PARSING, converting)
+        read_options = arrow_csv.ReadOptions(use_threads=threads, block_size=block_bytes, column_names=keys)
+        return arrow_csv.read_csv(_strip_header(data), read_options, _PARSE_OPTIONS, convert_options)
 
     try:
         return parse(BLOCK_BYTES)
@@ -159,28 +160,33 @@ def _read_with_inferred_types(data: bytes, names: Sequence[str]) -> Any:
     """A CSV file as a pandas data frame. Texts stay texts, whole numbers stay whole, and pandas guesses other types."""
     # All cells are read, because each row has to fit the header.
     columns = _read_columns(data, len(names), range(len(names)), null_values=[]).columns
-    others = {place: column for place, column in enumerate(columns) if looks_numeric_or_boolean(column)}
+    typed_columns = {
+        position: column for position, column in enumerate(columns) if looks_numeric_or_boolean(column)
+    }
     # If all names are in quotes, as R writes them, a text `NA` is in quotes as well. Otherwise it is no missing value.
-    absent = MISSING if _is_header_fully_quoted(data) else [""]
+    text_null_values = MISSING_VALUES if _is_header_fully_quoted(data) else [""]
     frame = pd.read_csv(
         io.BytesIO(data),
         index_col=False,
-        dtype={place: str for place in range(len(names)) if place not in others},
+        dtype={position: str for position in range(len(names)) if position not in typed_columns},
         keep_default_na=False,
-        na_values={place: MISSING if place in others else absent for place in range(len(names))},
+        na_values={
+            position: MISSING_VALUES if position in typed_columns else text_null_values
+            for position in range(len(names))
+        },
         # Otherwise pandas guesses the types of each part of a large file, and rounds numbers to join the parts.
         low_memory=False,
-        **_EXACT,
+        **_EXACT_FLOAT_OPTIONS,
     )
-    for place, column in others.items():
+    for position, column in typed_columns.items():
         # If values are missing, pandas reads whole numbers as floats, or as text if they have more than 63 bits.
-        if len(column) == len(frame) and not pd.api.types.is_integer_dtype(frame.dtypes.iloc[place]):
-            missing = pc.is_in(column, value_set=pa.array(MISSING))
+        if len(column) == len(frame) and not pd.api.types.is_integer_dtype(frame.dtypes.iloc[position]):
+            missing = pc.is_in(column, value_set=pa.array(MISSING_VALUES))
             numbers = pc.if_else(missing, None, pc.utf8_trim_whitespace(column))
             if 0 < numbers.null_count < len(numbers):
                 for kind in (pa.int64(), pa.uint64()):
                     with contextlib.suppress(pa.ArrowInvalid):
-                        frame.isetitem(place, convert_to_pandas(pa.table({"": numbers.cast(kind)}))[""])
+                        frame.isetitem(position, convert_to_pandas(pa.table({"": numbers.cast(kind)}))[""])
                         break
     return frame
 
@@ -226,8 +232,8 @@ def _strip_header(data: bytes) -> Any:
     return rows if rows.size else pa.py_buffer(b"\n")
 
 
-def has_regex_match(column: Any, form: str) -> bool:
-    return bool(pc.any(pc.match_substring_regex(column, form)).as_py())
+def has_regex_match(column: Any, pattern: str) -> bool:
+    return bool(pc.any(pc.match_substring_regex(column, pattern)).as_py())
 
 
 def looks_numeric_or_boolean(column: Any) -> bool:
@@ -240,7 +246,7 @@ def looks_numeric_or_boolean(column: Any) -> bool:
         return False
     if len(column) > _HEAD_ROWS and _has_non_numeric_text(column):
         return False
-    return not has_regex_match(column, _DIALLED) or has_regex_match(column, _SIGNED)
+    return not has_regex_match(column, _PHONE_LIKE) or has_regex_match(column, _NEGATIVE_OR_FRACTION)
 
 
 def has_numeric_collisions(column: Any) -> bool:
@@ -248,7 +254,7 @@ def has_numeric_collisions(column: Any) -> bool:
     if not looks_numeric_or_boolean(column):
         return False
     texts = pc.unique(pc.utf8_trim_whitespace(column.drop_null()))
-    texts = texts.filter(pc.invert(pc.is_in(texts, value_set=pa.array(MISSING))))
+    texts = texts.filter(pc.invert(pc.is_in(texts, value_set=pa.array(MISSING_VALUES))))
     try:
         return len(set(map(Decimal, texts.to_pylist()))) < len(texts)
     except InvalidOperation:
@@ -256,10 +262,10 @@ def has_numeric_collisions(column: Any) -> bool:
 
 
 def _has_non_numeric_text(column: Any) -> bool:
-    absent = pc.is_in(column, value_set=pa.array([*MISSING, None], pa.string()))
+    absent = pc.is_in(column, value_set=pa.array([*MISSING_VALUES, None], pa.string()))
     numbers = pc.fill_null(pc.match_substring_regex(column, _NUMBER), fill_value=True)
-    truths = pc.is_in(column, value_set=pa.array(_TRUTHS))
-    return not any(pc.all(pc.or_(kind, absent), min_count=0).as_py() for kind in (numbers, truths))
+    booleans = pc.is_in(column, value_set=pa.array(_BOOLEAN_STRINGS))
+    return not any(pc.all(pc.or_(kind, absent), min_count=0).as_py() for kind in (numbers, booleans))
 
 
 def _measure_header_length(data: bytes) -> int:
@@ -275,8 +281,8 @@ def _is_header_fully_quoted(data: bytes) -> bool:
 
 
 def serialize_table_to_csv(table: Any) -> bytes:
-    """An Arrow table as CSV, with the quotes that tell its types. Raises as `csv_bytes`."""
-    if _AS_WRITTEN in (table.schema.metadata or {}):
+    """An Arrow table as CSV, with the quotes that tell its types. Raises as `serialize_frame_to_csv`."""
+    if _RAW_CELLS_KEY in (table.schema.metadata or {}):
         # Its texts may stand for numbers, too.
         return quote_text_columns(serialize_frame_to_csv(convert_to_pandas(table)), get_quoted_columns(table))
     names = [str(name) for name in table.column_names]
@@ -300,14 +306,14 @@ def read_typed_frame(data: bytes) -> Any:
     """A CSV file in pandas, with the types that its quotes tell. The others are guessed. Raises as `cells`."""
     names = read_csv_header(data)
     frame = _read_with_inferred_types(data, names)
-    quoted, bare = _count_quotes_if_aligned(data, len(names))
-    columns = _read_quoted_text_columns(data, quoted, bare)
+    quoted, unquoted = _count_quotes_if_aligned(data, len(names))
+    columns = _read_quoted_text_columns(data, quoted, unquoted)
     plain = np.array([not _NEEDS_QUOTES.search(name) for name in names])
-    exact = np.flatnonzero(bare[1].astype(bool) & quoted[0].astype(bool) & plain).tolist()
+    exact = np.flatnonzero(unquoted[1].astype(bool) & quoted[0].astype(bool) & plain).tolist()
     for position, texts in _read_nullable_strings(
         data, len(names), [at for at in exact if at not in columns]
     ).items():
-        columns[position] = _parse_decimals_or_times(texts, surely=bool(bare[0].any()))
+        columns[position] = _parse_decimals_or_times(texts, force_decimal=bool(unquoted[0].any()))
     typed = {str(position): column for position, column in columns.items() if column is not None}
     for position, column in convert_to_pandas(pa.table(typed)).items():
         frame.isetitem(int(position), column)
@@ -315,18 +321,18 @@ def read_typed_frame(data: bytes) -> Any:
 
 
 def read_raw_csv_cells(data: bytes, names: Sequence[str]) -> Any:
-    """All cells of a file that the work has written. An empty one is missing. `table_csv` keeps the quotes of texts."""
+    """All cells of a file that the work has written. An empty one is missing. `serialize_table_to_csv` keeps the quotes of texts."""
     table = read_csv_strings(data, names, names, empty_is_none=True)
     quoted = [
         names[position]
         for position in _read_quoted_text_columns(data, *_count_quotes_if_aligned(data, len(names)))
     ]
-    return table.replace_schema_metadata({_AS_WRITTEN: json.dumps(quoted)})
+    return table.replace_schema_metadata({_RAW_CELLS_KEY: json.dumps(quoted)})
 
 
 def get_quoted_columns(table: Any) -> list[str]:
-    """The columns of a table from `written_cells` whose quotes say that they are text."""
-    columns: list[str] = json.loads(table.schema.metadata[_AS_WRITTEN])
+    """The columns of a table from `read_raw_csv_cells` whose quotes say that they are text."""
+    columns: list[str] = json.loads(table.schema.metadata[_RAW_CELLS_KEY])
     return columns
 
 
@@ -336,55 +342,62 @@ def quote_text_columns(data: bytes, columns: Collection[str]) -> bytes:
         return data
     names = read_csv_header(data)
     texts = read_csv_strings(data, names, names)
-    wanted = [
-        name in columns and looks_numeric_or_boolean(texts.column(place)) for place, name in enumerate(names)
+    quote_flags = [
+        name in columns and looks_numeric_or_boolean(texts.column(position))
+        for position, name in enumerate(names)
     ]
-    if not any(wanted):
+    if not any(quote_flags):
         return data
     written: list[Any] = []
-    for column, is_wanted in zip(texts.columns, wanted, strict=True):
+    for column, should_quote in zip(texts.columns, quote_flags, strict=True):
         text = column.combine_chunks().cast(pa.large_string())
-        is_missing = pc.is_in(text, value_set=pa.array(MISSING, text.type))
-        needs = pc.invert(is_missing) if is_wanted else pc.match_substring_regex(text, _NEEDS_QUOTES.pattern)
-        written.append(pc.if_else(needs, _quote_cells(text), text))
+        is_missing = pc.is_in(text, value_set=pa.array(MISSING_VALUES, text.type))
+        needs_quotes = (
+            pc.invert(is_missing) if should_quote else pc.match_substring_regex(text, _NEEDS_QUOTES.pattern)
+        )
+        written.append(pc.if_else(needs_quotes, _quote_cells(text), text))
     header = [duckdb_types.quote_identifier(name) if _NEEDS_QUOTES.search(name) else name for name in names]
     return _join_into_csv(header, written)
 
 
 def parse_iso_datetimes(column: Any) -> Any:
     """A column of texts as dates or times, if each text is one as ISO 8601 writes it. Any other column as it is."""
-    if column.type not in TEXTS:
+    if column.type not in STRING_TYPES:
         return column
-    if not pc.all(pc.match_substring_regex(column, _MOMENT)).as_py():
+    if not pc.all(pc.match_substring_regex(column, _ISO_DATETIME)).as_py():
         return column
-    moments = _try_parse_temporal(column)
-    return column if moments is None else moments
+    timestamps = _try_parse_temporal(column)
+    return column if timestamps is None else timestamps
 
 
 def _count_quotes_if_aligned(data: bytes, width: int) -> tuple[Any, Any]:
     """As `_count_quotes`. All counts are 0 if nothing is quoted, or if empty lines stand between the rows."""
     if _QUOTE in data:
-        quoted, bare = _count_quotes(data, width)
-        if int((quoted + bare)[0].sum()) >= width - data.startswith(b","):
-            return quoted, bare
+        quoted, unquoted = _count_quotes(data, width)
+        if int((quoted + unquoted)[0].sum()) >= width - data.startswith(b","):
+            return quoted, unquoted
     return np.zeros((2, width), dtype=np.int64), np.zeros((2, width), dtype=np.int64)
 
 
-def _read_quoted_text_columns(data: bytes, quoted: Any, bare: Any) -> dict[int, Any]:
+def _read_quoted_text_columns(data: bytes, quoted: Any, unquoted: Any) -> dict[int, Any]:
     """The columns that quotes tell to be text, by position. R writes a missing text as `NA` without quotes."""
     width, positions = len(quoted[1]), np.flatnonzero(quoted[1]).tolist()
-    columns = _read_nullable_strings(data, width, positions, MISSING)
-    if not bare.any():
-        return {place: column for place, column in columns.items() if has_numeric_collisions(column)}
-    return {place: text for place, text in columns.items() if len(text) - text.null_count == quoted[1][place]}
+    columns = _read_nullable_strings(data, width, positions, MISSING_VALUES)
+    if not unquoted.any():
+        return {position: column for position, column in columns.items() if has_numeric_collisions(column)}
+    return {
+        position: text
+        for position, text in columns.items()
+        if len(text) - text.null_count == quoted[1][position]
+    }
 
 
 def _join_into_csv(header: Sequence[str], cells: Sequence[Any]) -> bytes:
     """A CSV file from its names and the cells of each column, which have their quotes."""
-    missing = "" if len(header) > 1 else _NOTHING
+    missing = "" if len(header) > 1 else _SINGLE_COLUMN_NULL
     filled = (column.cast(pa.large_string()).fill_null("") for column in cells)
     columns = [pc.if_else(pc.equal(column, ""), missing, column) for column in filled]
-    lines = _join_elementwise(_join_elementwise(*columns, between=","), "", between="\n")
+    lines = _join_elementwise(_join_elementwise(*columns, separator=","), "", separator="\n")
     _, ends, data = lines.buffers()
     size = int(np.frombuffer(ends, dtype="<i8")[len(lines)])
     return b"".join([f"{','.join(header)}\n".encode(), memoryview(data)[:size]])
@@ -400,7 +413,7 @@ def _format_cells(column: Any, texts: Any) -> Any:
     """The cells of a column. Values of other types than numbers and times are text, as pandas shows them."""
     column = decode_dictionary(column)
     kind = column.type
-    if kind in TEXTS:
+    if kind in STRING_TYPES:
         return _quote_cells(column)
     if pa.types.is_date(kind) or pa.types.is_timestamp(kind) or pa.types.is_decimal(kind):
         return pc.replace_substring_regex(column.cast(pa.string()), _ZONE, r"\1:\2")
@@ -411,14 +424,14 @@ def _format_cells(column: Any, texts: Any) -> Any:
 
 def _quote_cells(texts: Any) -> Any:
     doubled = pc.replace_substring(texts.cast(pa.large_string()), '"', '""')
-    return _join_elementwise('"', doubled, '"', between="")
+    return _join_elementwise('"', doubled, '"', separator="")
 
 
-def _join_elementwise(*parts: Any, between: str) -> Any:
+def _join_elementwise(*parts: Any, separator: str) -> Any:
     """Join texts row by row."""
     large = pa.large_string()
-    some = [pa.scalar(part, large) if isinstance(part, str) else part.cast(large) for part in parts]
-    return pc.binary_join_element_wise(*some, pa.scalar(between, large))
+    arrays = [pa.scalar(part, large) if isinstance(part, str) else part.cast(large) for part in parts]
+    return pc.binary_join_element_wise(*arrays, pa.scalar(separator, large))
 
 
 def _count_quotes(data: bytes, width: int) -> tuple[Any, Any]:
@@ -426,21 +439,21 @@ def _count_quotes(data: bytes, width: int) -> tuple[Any, Any]:
     raw = np.frombuffer(data, dtype=np.uint8)
     counts = np.zeros((2, 2, width), dtype=np.int64)
     cell, inside = 0, False
-    firsts = np.array([0])
-    for start in range(0, len(raw), _SEARCHED_BYTES):
-        block = raw[start : start + _SEARCHED_BYTES]
+    cell_starts = np.array([0])
+    for start in range(0, len(raw), _SCAN_BLOCK_BYTES):
+        block = raw[start : start + _SCAN_BLOCK_BYTES]
         within = np.logical_xor.accumulate(block == _QUOTE) ^ inside
         inside = bool(within[-1])
         ends = np.flatnonzero(((block == _COMMA) | (block == _LINE)) & ~within) + start + 1
-        firsts = np.concatenate([firsts, ends])
-        here, firsts = firsts[firsts < len(raw)], np.array([], dtype=np.int64)
-        letters = raw[here]
-        numbers = np.arange(cell, cell + len(here))
-        cell += len(here)
-        kinds = (letters == _QUOTE, ~np.isin(letters, (_QUOTE, _COMMA, _LINE, _RETURN)))
-        places = np.minimum(numbers // width, 1) * width + numbers % width
-        for kind, chosen in enumerate(kinds):
-            counts[kind] += np.bincount(places[chosen], minlength=2 * width).reshape(2, width)
+        cell_starts = np.concatenate([cell_starts, ends])
+        block_starts, cell_starts = cell_starts[cell_starts < len(raw)], np.array([], dtype=np.int64)
+        first_bytes = raw[block_starts]
+        numbers = np.arange(cell, cell + len(block_starts))
+        cell += len(block_starts)
+        kinds = (first_bytes == _QUOTE, ~np.isin(first_bytes, (_QUOTE, _COMMA, _LINE, _RETURN)))
+        bins = np.minimum(numbers // width, 1) * width + numbers % width
+        for kind, mask in enumerate(kinds):
+            counts[kind] += np.bincount(bins[mask], minlength=2 * width).reshape(2, width)
     return counts[0], counts[1]
 
 
@@ -450,25 +463,27 @@ def _read_nullable_strings(
     """Some columns as text. Cells without quotes are missing if they are empty, or one of `missing`."""
     if not positions:
         return {}
-    absent = ["", *missing, *([_NOTHING] if width == 1 else [])]
+    absent = ["", *missing, *([_SINGLE_COLUMN_NULL] if width == 1 else [])]
     table = _read_columns(
         data, width, positions, null_values=absent, strings_can_be_null=True, quoted_strings_can_be_null=False
     )
     return dict(zip(positions, table.columns, strict=True))
 
 
-def _parse_decimals_or_times(texts: Any, *, surely: bool) -> Any:
+def _parse_decimals_or_times(texts: Any, *, force_decimal: bool) -> Any:
     """A column of decimals or times from its texts; None if they are neither.
 
     Without `surely`, numbers are decimals only if floats would round them.
     """
     with contextlib.suppress(InvalidOperation):
         numbers = [None if text is None else Decimal(text) for text in texts.to_pylist()]
-        known = [value for value in numbers if value is not None]
-        rounded = any(value != Decimal(repr(float(value))) or abs(value) >= _WHOLE_END for value in known)
-        return pa.chunked_array([pa.array(numbers)]) if surely or rounded else None
-    if (moments := _try_parse_temporal(texts)) is not None:
-        return moments
+        non_null = [value for value in numbers if value is not None]
+        rounded = any(
+            value != Decimal(repr(float(value))) or abs(value) >= _INTEGER_LIMIT for value in non_null
+        )
+        return pa.chunked_array([pa.array(numbers)]) if force_decimal or rounded else None
+    if (timestamps := _try_parse_temporal(texts)) is not None:
+        return timestamps
     with contextlib.suppress(ValueError):
         return pa.chunked_array([pa.Array.from_pandas(pd.to_timedelta(texts.to_pandas()))])
     return None
@@ -476,11 +491,11 @@ def _parse_decimals_or_times(texts: Any, *, surely: bool) -> Any:
 
 def _try_parse_temporal(texts: Any) -> Any:
     """A column of dates or times from its texts; None if they are neither."""
-    for kind in _MOMENTS:
+    for kind in _TEMPORAL_TYPES:
         with contextlib.suppress(pa.ArrowInvalid):
             return texts.cast(kind)
     for unit in ("us", "ns"):
         with contextlib.suppress(pa.ArrowInvalid):
-            moments = _join_elementwise("1970-01-01", texts, between=" ").cast(pa.timestamp(unit))
-            return moments.cast(pa.time64(unit))
+            timestamps = _join_elementwise("1970-01-01", texts, separator=" ").cast(pa.timestamp(unit))
+            return timestamps.cast(pa.time64(unit))
     return None

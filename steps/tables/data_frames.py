@@ -21,7 +21,7 @@ import msgspec
 from comity.steps.tables.arrow import Table, convert_to_arrow, is_table_source, pd, redact_errors
 from comity.steps.tables.formats import build_unwritable_error
 from comity.steps.tables.frame_layout import FrameLayout, read_layout, with_layout
-from comity.steps.tables.pandas_types import KIND, get_schema_metadata, pa, to_original_frame
+from comity.steps.tables.pandas_types import TABLE_KIND_KEY, get_schema_metadata, pa, to_original_frame
 from comity.steps.tables.parquet_batches import (
     ParquetTable,
     to_batch_reader,
@@ -33,16 +33,16 @@ from comity.steps.tables.parquet_types import apply_type_hints, unify_categories
 PANDAS: Final = "pandas.DataFrame"
 ARROW: Final = "pyarrow.Table"
 POLARS: Final = "polars.DataFrame"
-POLARS_QUERY: Final = "polars.LazyFrame"
+POLARS_LAZY: Final = "polars.LazyFrame"
 RELATION: Final = "duckdb.DuckDBPyRelation"
 READER: Final = "pyarrow.RecordBatchReader"
 AS_STORED: Final = "comity/as_stored"
 """Internal. Marks an input that needs the table in its stored form, because converting it to pandas would lose
 types."""
 
-_KINDS: Final = (PANDAS, ARROW, READER, POLARS, POLARS_QUERY, RELATION)
+_KINDS: Final = (PANDAS, ARROW, READER, POLARS, POLARS_LAZY, RELATION)
 """Each kind is the name of its class, in a library that a step may have imported."""
-_ON_DEMAND: Final = {POLARS_QUERY: to_lazy_frame, RELATION: to_duckdb_relation, READER: to_batch_reader}
+_LAZY_CONVERTERS: Final = {POLARS_LAZY: to_lazy_frame, RELATION: to_duckdb_relation, READER: to_batch_reader}
 """Kinds whose rows are read from the file when they are needed."""
 
 T = TypeVar("T")
@@ -62,20 +62,24 @@ def get_default_table_kind(value: object) -> str:
     if kind == READER:
         # A reader gives its rows once, and the next step may need them twice.
         return ARROW
-    return kind if kind in (ARROW, POLARS, POLARS_QUERY) else PANDAS
+    return kind if kind in (ARROW, POLARS, POLARS_LAZY) else PANDAS
 
 
 def with_table_kind(table: T, kind: str) -> T:
     """The table with its kind in the metadata of the schema. A table without a kind is of pandas."""
     untyped: Any = table
-    metadata = {key: value for key, value in get_schema_metadata(untyped.schema).items() if key != KIND}
-    metadata |= {KIND: kind.encode()} if kind != PANDAS else {}
+    metadata = {
+        key: value for key, value in get_schema_metadata(untyped.schema).items() if key != TABLE_KIND_KEY
+    }
+    metadata |= {TABLE_KIND_KEY: kind.encode()} if kind != PANDAS else {}
     return cast("T", untyped.replace_schema_metadata(metadata))
 
 
 def with_default_pandas_kind(table: Table) -> Table:
     """The table with pandas as its kind, unless it names another one. Files leave out that kind."""
-    return table.replace_schema_metadata({KIND: PANDAS.encode(), **get_schema_metadata(table.schema)})
+    return table.replace_schema_metadata(
+        {TABLE_KIND_KEY: PANDAS.encode(), **get_schema_metadata(table.schema)}
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,9 +100,9 @@ class RequestedTableType:
     @classmethod
     def from_annotation(cls, annotation: object, columns: Sequence[str] | None) -> RequestedTableType:
         """The tables that a type asks for."""
-        named = list(_iter_annotation_classes(annotation))
-        kind = next((kind for part in named if (kind := get_table_kind_for_class(part)) is not None), None)
-        by_partition = any(isinstance(part, type) and issubclass(part, Mapping) for part in named)
+        classes = list(_iter_annotation_classes(annotation))
+        kind = next((kind for part in classes if (kind := get_table_kind_for_class(part)) is not None), None)
+        by_partition = any(isinstance(part, type) and issubclass(part, Mapping) for part in classes)
         return cls(kind, by_partition, columns)
 
     @property
@@ -112,8 +116,8 @@ class RequestedTableType:
         Raises:
             UnwritableError: the table lacks a wanted column.
         """
-        some = table if self.columns is None else _select_columns(table, self.columns)
-        return convert_to_kind(some, self.kind or _read_saved_table_kind(table))
+        selected = table if self.columns is None else _select_columns(table, self.columns)
+        return convert_to_kind(selected, self.kind or _read_saved_table_kind(table))
 
     def combine_partitions(self, tables: Sequence[object]) -> object:
         """The tables of several partitions as one, in this order.
@@ -121,19 +125,19 @@ class RequestedTableType:
         Raises:
             UnwritableError: a column has different types in them, or one lacks a wanted column.
         """
-        whole = (
+        arrow_tables = (
             table.read_all() if isinstance(table, ParquetTable) else convert_to_arrow(table)
             for table in tables
         )
-        return self.convert_table(_concat_losslessly(list(whole)))
+        return self.convert_table(_concat_losslessly(list(arrow_tables)))
 
 
 def _read_saved_table_kind(table: Any) -> str:
     """The kind of table that a step has returned, if this process can make such a table."""
     metadata = {} if isinstance(table, pd.DataFrame) else get_schema_metadata(table.schema)
-    kind = metadata.get(KIND, b"").decode(errors="replace")
-    known = kind == ARROW or (kind in (POLARS, POLARS_QUERY) and importlib.util.find_spec("polars"))
-    return kind if known else PANDAS
+    kind = metadata.get(TABLE_KIND_KEY, b"").decode(errors="replace")
+    is_available = kind == ARROW or (kind in (POLARS, POLARS_LAZY) and importlib.util.find_spec("polars"))
+    return kind if is_available else PANDAS
 
 
 @redact_errors
@@ -147,7 +151,7 @@ def convert_to_kind(table: object, kind: str) -> object:
     if kind == AS_STORED:
         return with_default_pandas_kind(table) if isinstance(table, pa.Table) else table
     if isinstance(table, ParquetTable):
-        lazy = _ON_DEMAND[kind](table) if kind in _ON_DEMAND else None
+        lazy = _LAZY_CONVERTERS[kind](table) if kind in _LAZY_CONVERTERS else None
         if lazy is not None:
             return lazy
         table = table.read_all()
@@ -157,12 +161,12 @@ def convert_to_kind(table: object, kind: str) -> object:
         table = pa.Table.from_pandas(table, preserve_index=False)
     table = with_table_kind(table, PANDAS)
     if kind in (ARROW, READER):
-        whole: Any = table
-        return apply_type_hints(whole) if kind == ARROW else whole.to_reader()
+        untyped: Any = table
+        return apply_type_hints(untyped) if kind == ARROW else untyped.to_reader()
     if kind == RELATION:
         return importlib.import_module("duckdb").connect().from_arrow(table)
     frame = _convert_to_polars(table)
-    return frame.lazy() if kind == POLARS_QUERY else frame
+    return frame.lazy() if kind == POLARS_LAZY else frame
 
 
 def disable_disk_spill(value: T) -> T:
@@ -183,16 +187,16 @@ def concat_partition_tables(tables: Sequence[Table]) -> Table:
     }
 
     def cast_empty_string_columns_to_null(table: Table) -> Table:
-        for place, field in enumerate(() if len(table) else table.schema):
+        for position, field in enumerate(() if len(table) else table.schema):
             if field.name in typed and field.type == pa.string():
-                table = table.set_column(place, field.name, pa.nulls(0))
+                table = table.set_column(position, field.name, pa.nulls(0))
         return table
 
     def cast_timestamps_to_microseconds(table: Table) -> Table:
-        for place, field in enumerate(table.schema):
+        for position, field in enumerate(table.schema):
             if field.name in in_microseconds and pa.types.is_timestamp(field.type):
                 table = table.set_column(
-                    place, field.name, table[place].cast(pa.timestamp("us", field.type.tz))
+                    position, field.name, table[position].cast(pa.timestamp("us", field.type.tz))
                 )
         return table
 
@@ -245,12 +249,12 @@ def _merge_layouts(tables: Sequence[Table]) -> FrameLayout | None:
     return msgspec.structs.replace(layouts[0], labels=labels) if layouts else None
 
 
-def _require_lossless_cast(column: Any, kind: Any) -> None:
+def _require_lossless_cast(column: Any, target_type: Any) -> None:
     """Raise `ArrowInvalid` if the common type of several tables would turn text into bytes, or round decimals."""
-    if pa.types.is_decimal(column.type) and pa.types.is_floating(kind):
-        if not column.cast(kind).cast(column.type).equals(column):
+    if pa.types.is_decimal(column.type) and pa.types.is_floating(target_type):
+        if not column.cast(target_type).cast(column.type).equals(column):
             raise pa.ArrowInvalid("rounded")
-    elif pa.types.is_string(column.type) and pa.types.is_binary(kind):
+    elif pa.types.is_string(column.type) and pa.types.is_binary(target_type):
         raise pa.ArrowInvalid("merging the column types would convert text to bytes")
 
 

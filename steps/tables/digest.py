@@ -27,20 +27,20 @@ from comity.steps.tables.formats import build_unwritable_error
 np: Any = importlib.import_module("numpy")
 
 TABLE_MEDIA_TYPE: Final = "application/vnd.comity.table.v1"
-FORM: Final = "comity-table-1"
+ENCODING_NAME: Final = "comity-table-1"
 
 LARGE_TABLE_MEDIA_TYPE: Final = "application/vnd.comity.table.v2"
-LARGE_FORM: Final = "comity-table-2"
+LARGE_ENCODING_NAME: Final = "comity-table-2"
 _GROUP_DIGEST_BYTES: Final = 32
 _THREADS: Final = 2
-_WAITING_MAX: Final = 4
+_PENDING_GROUPS_MAX: Final = 4
 """Most groups that wait to be hashed. They are in memory meanwhile."""
 
-_WORDS: Final = 2
+_DECIMAL_WORDS: Final = 2
 """Words of eight bytes in a decimal."""
 _MICROSECONDS: Final = "us"
 
-_FIXED: Final = (
+_FIXED_WIDTH_TYPES: Final = (
     *((getattr(pa, f"int{bits}")(), f"int{bits}", f"<i{bits // 8}") for bits in (8, 16, 32, 64)),
     *((getattr(pa, f"uint{bits}")(), f"uint{bits}", f"<u{bits // 8}") for bits in (8, 16, 32, 64)),
     (pa.float32(), "float", "<f4"),
@@ -75,17 +75,17 @@ def cast_to_canonical_types(table: Table) -> Table:
 
 @redact_errors
 def compute_table_digest(table: Table) -> TableDigest:
-    """The digest of a table. Raises as `plain_table`."""
+    """The digest of a table. Raises as `cast_to_canonical_types`."""
     digest, size = _hash_table(table, hashlib.sha256())
     return TableDigest(digest.hex(), size)
 
 
 def iter_canonical_bytes(table: Table) -> Iterator[Any]:
     """The bytes of a table's form, in parts."""
-    plain = cast_to_canonical_types(table)
-    header: list[Any] = [FORM, int(plain.num_rows), encode_header_fields(plain.schema)]
+    canonical = cast_to_canonical_types(table)
+    header: list[Any] = [ENCODING_NAME, int(canonical.num_rows), encode_header_fields(canonical.schema)]
     yield pack(header)
-    for column in plain.columns:
+    for column in canonical.columns:
         # One part of a table after the other, so that no more than a column is in memory twice.
         yield from _encode_column(column)
 
@@ -96,71 +96,71 @@ def encode_header_fields(schema: Any) -> list[list[str]]:
 
 
 def _cast_to_canonical_type(name: str, column: Any) -> Any:
-    kind = column.type
-    wanted = _get_canonical_type(kind)
-    if wanted is None:
+    data_type = column.type
+    target_type = _get_canonical_type(data_type)
+    if target_type is None:
         raise build_unwritable_error(
             "column_not_writable",
-            f"Column {name!r} has type {kind}, which Comity cannot store in a database table. Cast it to a"
+            f"Column {name!r} has type {data_type}, which Comity cannot store in a database table. Cast it to a"
             " primitive type, or flatten each of its fields into its own column.",
             column=name,
         )
-    if kind == wanted:
+    if data_type == target_type:
         return column
     try:
-        return column.cast(wanted)
+        return column.cast(target_type)
     except pa.ArrowException:
         raise build_unwritable_error(
             "column_not_writable",
-            f"The values in column {name!r} would lose precision if stored as {wanted}. Round them first.",
+            f"The values in column {name!r} would lose precision if stored as {target_type}. Round them first.",
             column=name,
         ) from None
 
 
-def _get_canonical_type(kind: Any) -> Any:
+def _get_canonical_type(data_type: Any) -> Any:
     """The form's type for a type of Arrow; None if the form has none."""
     types = pa.types
-    if types.is_dictionary(kind):
-        return _get_canonical_type(kind.value_type)
-    if types.is_string(kind) or types.is_large_string(kind) or types.is_string_view(kind):
+    if types.is_dictionary(data_type):
+        return _get_canonical_type(data_type.value_type)
+    if types.is_string(data_type) or types.is_large_string(data_type) or types.is_string_view(data_type):
         return pa.string()
-    if types.is_date(kind):
+    if types.is_date(data_type):
         return pa.date32()
-    if types.is_time(kind):
+    if types.is_time(data_type):
         return pa.time64(_MICROSECONDS)
-    if types.is_timestamp(kind):
+    if types.is_timestamp(data_type):
         # A zone only says how a time is shown, so it is not kept.
-        return kind if kind.tz is None else pa.timestamp(_MICROSECONDS, tz="UTC")
-    if types.is_decimal(kind):
-        return pa.decimal128(kind.precision, kind.scale) if types.is_decimal128(kind) else None
-    if types.is_null(kind):
+        return data_type if data_type.tz is None else pa.timestamp(_MICROSECONDS, tz="UTC")
+    if types.is_decimal(data_type):
+        return pa.decimal128(data_type.precision, data_type.scale) if types.is_decimal128(data_type) else None
+    if types.is_null(data_type):
         # A database has no column without a type.
         return pa.int32()
-    binary = types.is_binary(kind) or types.is_large_binary(kind) or types.is_binary_view(kind)
-    if binary or types.is_fixed_size_binary(kind):
+    binary = types.is_binary(data_type) or types.is_large_binary(data_type) or types.is_binary_view(data_type)
+    if binary or types.is_fixed_size_binary(data_type):
         return pa.binary()
-    fixed = any(kind == known for known, _, _ in _FIXED)
-    return kind if fixed or types.is_boolean(kind) else None
+    fixed = any(data_type == fixed_type for fixed_type, _, _ in _FIXED_WIDTH_TYPES)
+    return data_type if fixed or types.is_boolean(data_type) else None
 
 
-def _get_canonical_type_name(kind: Any) -> str:
-    if pa.types.is_boolean(kind):
+def _get_canonical_type_name(data_type: Any) -> str:
+    if pa.types.is_boolean(data_type):
         return "bool"
-    if pa.types.is_string(kind):
+    if pa.types.is_string(data_type):
         return "text"
-    if pa.types.is_binary(kind):
+    if pa.types.is_binary(data_type):
         return "bytes"
-    if pa.types.is_decimal(kind):
-        return f"decimal({kind.precision},{kind.scale})"
-    return next(name for known, name, _ in _FIXED if known == kind)
+    if pa.types.is_decimal(data_type):
+        return f"decimal({data_type.precision},{data_type.scale})"
+    return next(name for fixed_type, name, _ in _FIXED_WIDTH_TYPES if fixed_type == data_type)
 
 
 def _encode_column(column: Any) -> Iterator[Any]:
     """Yield a bit for each row that says whether it has a value, and then the values."""
-    here = np.concatenate(
+    is_valid = np.concatenate(
         [np.empty(0, dtype=bool), *(_build_validity_mask(chunk) for chunk in column.chunks)]
     )
-    yield np.packbits(here, bitorder="little").tobytes()
+    yield np.packbits(is_valid, bitorder="little").tobytes()
     if pa.types.is_string(column.type) or pa.types.is_binary(column.type):
         yield from _encode_variable_width(column)
     elif pa.types.is_boolean(column.type):
@@ -182,21 +182,23 @@ def _build_validity_mask(chunk: Any) -> Any:
 
 def _encode_fixed_width(chunk: Any) -> Any:
     """Values of a fixed size. A missing value is zero, and every NaN has the same bytes."""
-    (name,) = (name for known, _, name in _FIXED if known == chunk.type)
+    (name,) = (name for fixed_type, _, name in _FIXED_WIDTH_TYPES if fixed_type == chunk.type)
     if pa.types.is_temporal(chunk.type):
         chunk = chunk.view(pa.int32() if pa.types.is_date(chunk.type) else pa.int64())
     values = (chunk.fill_null(0) if chunk.null_count else chunk).to_numpy().astype(name, copy=False)
     if pa.types.is_floating(chunk.type):
-        none = np.isnan(values)
-        if none.any():
-            values = np.where(none, np.array(np.nan, dtype=name), values)
+        is_nan = np.isnan(values)
+        if is_nan.any():
+            values = np.where(is_nan, np.array(np.nan, dtype=name), values)
     return values
 
 
 def _encode_decimals(chunk: Any) -> Any:
     """Two words for each value, the lower one first."""
     words = np.frombuffer(chunk.buffers()[1], dtype="<u8")
-    values = words[chunk.offset * _WORDS : (chunk.offset + len(chunk)) * _WORDS].reshape(-1, _WORDS)
+    values = words[chunk.offset * _DECIMAL_WORDS : (chunk.offset + len(chunk)) * _DECIMAL_WORDS].reshape(
+        -1, _DECIMAL_WORDS
+    )
     return (
         np.where(_build_validity_mask(chunk)[:, None], values, 0).astype("<u8")
         if chunk.null_count
@@ -210,14 +212,14 @@ def _encode_variable_width(column: Any) -> Iterator[Any]:
     chunks = [chunk.cast(large) for chunk in column.chunks if len(chunk)]
     empty = "" if pa.types.is_string(column.type) else b""
     chunks = [chunk.fill_null(empty) if chunk.null_count else chunk for chunk in chunks]
-    before = 0
+    base_offset = 0
     spans: list[tuple[Any, int, int]] = []
     for chunk in chunks:
         _, offsets, data = chunk.buffers()
         ends = np.frombuffer(offsets, dtype="<i8")[chunk.offset : chunk.offset + len(chunk) + 1]
         first, last = int(ends[0]), int(ends[-1])
-        yield _as_byte_view((ends[1:] - first + before).astype("<i8", copy=False))
-        before += last - first
+        yield _as_byte_view((ends[1:] - first + base_offset).astype("<i8", copy=False))
+        base_offset += last - first
         spans.append((data, first, last))
     for data, first, last in spans:
         if last > first:
@@ -234,8 +236,8 @@ class LargeTableHasher:
     def __init__(self, schema: Any) -> None:
         self._fields = encode_header_fields(cast_to_canonical_types(schema.empty_table()).schema)
         self._threads = ThreadPoolExecutor(_THREADS)
-        self._waiting: deque[Future[tuple[bytes, int]]] = deque()
-        self._groups: list[bytes] = []
+        self._pending: deque[Future[tuple[bytes, int]]] = deque()
+        self._group_digests: list[bytes] = []
         self._size = 0
         self.rows = 0
 
@@ -246,36 +248,36 @@ class LargeTableHasher:
         self._threads.shutdown(cancel_futures=True)
 
     def hash_batches(self, tables: Iterable[Table]) -> Iterator[Table]:
-        """The rows in groups, in the types that the form has. Raises as `plain_table`."""
+        """The rows in groups, in the types that the form has. Raises as `cast_to_canonical_types`."""
         for group in iter_even_batches(tables):
-            plain = cast_to_canonical_types(group)
-            self.rows += plain.num_rows
+            canonical = cast_to_canonical_types(group)
+            self.rows += canonical.num_rows
             # Processors without instructions for SHA-256 compute BLAKE2b nearly twice as fast.
-            hashing = hashlib.blake2b(digest_size=_GROUP_DIGEST_BYTES)
-            self._waiting.append(self._threads.submit(_hash_table, plain, hashing))
-            if len(self._waiting) > _WAITING_MAX:
+            hasher = hashlib.blake2b(digest_size=_GROUP_DIGEST_BYTES)
+            self._pending.append(self._threads.submit(_hash_table, canonical, hasher))
+            if len(self._pending) > _PENDING_GROUPS_MAX:
                 self._collect_oldest_digest()
-            yield plain
+            yield canonical
 
     def compute_digest(self) -> TableDigest:
         """The digest of all rows that have passed."""
-        while self._waiting:
+        while self._pending:
             self._collect_oldest_digest()
-        header: list[Any] = [LARGE_FORM, self.rows, self._fields]
-        hashing = hashlib.sha256(pack(header))
-        hashing.update(b"".join(self._groups))
-        return TableDigest(hashing.hexdigest(), self._size, LARGE_TABLE_MEDIA_TYPE)
+        header: list[Any] = [LARGE_ENCODING_NAME, self.rows, self._fields]
+        hasher = hashlib.sha256(pack(header))
+        hasher.update(b"".join(self._group_digests))
+        return TableDigest(hasher.hexdigest(), self._size, LARGE_TABLE_MEDIA_TYPE)
 
     def _collect_oldest_digest(self) -> None:
-        digest, size = self._waiting.popleft().result()
-        self._groups.append(digest)
+        digest, size = self._pending.popleft().result()
+        self._group_digests.append(digest)
         self._size += size
 
 
-def _hash_table(table: Table, hashing: Any) -> tuple[bytes, int]:
+def _hash_table(table: Table, hasher: Any) -> tuple[bytes, int]:
     """The digest of a table's form, and the size of the form."""
     size = 0
     for part in iter_canonical_bytes(table):
-        hashing.update(part)
+        hasher.update(part)
         size += len(part)
-    return hashing.digest(), size
+    return hasher.digest(), size

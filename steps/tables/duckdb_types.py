@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias, cast
 
 from comity.steps.tables.formats import build_unwritable_error
 
-_INSTEAD: Final = {
+_SUGGESTED_CASTS: Final = {
     "UHUGEINT": "HUGEINT or VARCHAR",
     "TIME WITH TIME ZONE": "TIMESTAMPTZ or VARCHAR",
     # Arrow gets DuckDB's internal bytes.
@@ -21,17 +21,19 @@ _INSTEAD: Final = {
 }
 """Types by name, with the types to cast them to, which keep all values."""
 
-MARKS: Final = b"comity.duckdb_types"
+TYPE_MARKERS_KEY: Final = b"comity.duckdb_types"
 """The entry of a schema's metadata with the marks by column, as JSON."""
-WHOLE: Final = frozenset({"HUGEINT", "UHUGEINT"})
-AS_TEXT: Final = frozenset({"UUID", "JSON", "INTERVAL", "TIME WITH TIME ZONE", "BIT", "BIGNUM", "VARINT"})
+HUGE_INTEGER_TYPES: Final = frozenset({"HUGEINT", "UHUGEINT"})
+TEXT_SAFE_TYPES: Final = frozenset(
+    {"UUID", "JSON", "INTERVAL", "TIME WITH TIME ZONE", "BIT", "BIGNUM", "VARINT"}
+)
 """Types whose text holds the whole value."""
-OPAQUE: Final = frozenset({"VARIANT", "GEOMETRY", "UNION"})
+OPAQUE_TYPES: Final = frozenset({"VARIANT", "GEOMETRY", "UNION"})
 """Types that do not come back from a Parquet file."""
 ENUM: Final = "ENUM"
 """The order of the categories counts."""
-_KNOWN: Final = ("", ENUM, *WHOLE, *AS_TEXT, *OPAQUE)
-NESTED: Final = frozenset({"list", "array", "struct", "tuple", "map"})
+_KNOWN_MARKERS: Final = ("", ENUM, *HUGE_INTEGER_TYPES, *TEXT_SAFE_TYPES, *OPAQUE_TYPES)
+NESTED_TYPE_IDS: Final = frozenset({"list", "array", "struct", "tuple", "map"})
 
 TypeMarkers: TypeAlias = dict[str, list[str]]
 
@@ -48,8 +50,11 @@ def quote_literal(text: object) -> str:
 
 def is_duckdb_relation(value: object) -> bool:
     """Whether a value is a query or table of DuckDB."""
-    kind: Any = type(value)
-    return kind.__name__ == "DuckDBPyRelation" and kind.__module__.partition(".")[0] in ("duckdb", "_duckdb")
+    value_type: Any = type(value)
+    return value_type.__name__ == "DuckDBPyRelation" and value_type.__module__.partition(".")[0] in (
+        "duckdb",
+        "_duckdb",
+    )
 
 
 def open_relation_reader(relation: Any, rows: int) -> Any:
@@ -66,66 +71,72 @@ def with_relation_type_markers(table: Any, relation: Any) -> Any:
 
 def require_lossless_arrow_types(relation: Any) -> None:
     """Raise `UnwritableError` if the values of a relation's column would change in Arrow."""
-    for name, kind in zip(relation.columns, relation.types, strict=True):
-        if lost := _find_lossy_type(kind):
-            words = (
-                f"Column {name!r} has type {kind}, which cannot be converted to Arrow without losing"
+    for name, duckdb_type in zip(relation.columns, relation.types, strict=True):
+        if lossy_type := _find_lossy_type(duckdb_type):
+            problem = (
+                f"Column {name!r} has type {duckdb_type}, which cannot be converted to Arrow without losing"
                 " information."
             )
-            message = f"{words} Cast it to {_INSTEAD[lost]}."
+            message = f"{problem} Cast it to {_SUGGESTED_CASTS[lossy_type]}."
             raise build_unwritable_error("column_not_writable", message, column=str(name))
 
 
-def _find_lossy_type(kind: Any) -> str:
+def _find_lossy_type(duckdb_type: Any) -> str:
     """The name of a type, or of a type nested in it, whose values would change; empty if there is none."""
-    if str(kind) in _INSTEAD:
-        return str(kind)
-    if kind.id not in (*NESTED, "union"):
+    if str(duckdb_type) in _SUGGESTED_CASTS:
+        return str(duckdb_type)
+    if duckdb_type.id not in (*NESTED_TYPE_IDS, "union"):
         return ""
-    inner = (_find_lossy_type(child) for _, child in get_child_types(kind))
+    inner = (_find_lossy_type(child) for _, child in get_child_types(duckdb_type))
     return next((name for name in inner if name), "")
 
 
-def get_child_types(kind: Any) -> list[tuple[str, Any]]:
+def get_child_types(duckdb_type: Any) -> list[tuple[str, Any]]:
     """The names and types inside of a nested type of DuckDB. DuckDB also lists the size of an array there."""
-    return [(name, child) for name, child in kind.children if isinstance(child, type(kind))]
+    return [(name, child) for name, child in duckdb_type.children if isinstance(child, type(duckdb_type))]
 
 
-def iter_leaf_types(kind: Any) -> Iterator[Any]:
+def iter_leaf_types(duckdb_type: Any) -> Iterator[Any]:
     """The types at the ends of a type of DuckDB."""
-    if kind.id not in NESTED:
-        yield kind
+    if duckdb_type.id not in NESTED_TYPE_IDS:
+        yield duckdb_type
         return
-    for _, child in get_child_types(kind):
+    for _, child in get_child_types(duckdb_type):
         yield from iter_leaf_types(child)
 
 
 def get_type_marker(leaf: Any) -> str:
     """The mark of a type of DuckDB that is not nested; empty if Arrow tells the type."""
     name = str(leaf).partition("(")[0]
-    return name if name in _KNOWN else ""
+    return name if name in _KNOWN_MARKERS else ""
 
 
-def build_type_markers(names: Iterable[str], kinds: Iterable[Any]) -> TypeMarkers:
+def build_type_markers(names: Iterable[str], duckdb_types: Iterable[Any]) -> TypeMarkers:
     """The marks of the columns of a relation."""
     columns = (
-        (name, list(map(get_type_marker, iter_leaf_types(kind))))
-        for name, kind in zip(names, kinds, strict=True)
+        (name, list(map(get_type_marker, iter_leaf_types(duckdb_type))))
+        for name, duckdb_type in zip(names, duckdb_types, strict=True)
     )
-    return {name: marks for name, marks in columns if any(marks)}
+    return {name: markers for name, markers in columns if any(markers)}
 
 
 def read_type_markers(metadata: Mapping[bytes, bytes] | None) -> TypeMarkers:
     """The marks in the metadata of a schema. Anybody may have written them, so unknown ones are left out."""
     try:
-        stored = cast("dict[str, Any]", json.loads((metadata or {}).get(MARKS, b"{}")))
-        return {name: list(marks) for name, marks in stored.items() if all(mark in _KNOWN for mark in marks)}
+        stored = cast("dict[str, Any]", json.loads((metadata or {}).get(TYPE_MARKERS_KEY, b"{}")))
+        return {
+            name: list(markers)
+            for name, markers in stored.items()
+            if all(marker in _KNOWN_MARKERS for marker in markers)
+        }
     except (ValueError, TypeError, AttributeError, RecursionError):
         return {}
 
 
-def with_type_markers(table: Any, marks: TypeMarkers) -> Any:
+def with_type_markers(table: Any, markers: TypeMarkers) -> Any:
     """An Arrow table with these marks in its metadata."""
-    if not marks:
+    if not markers:
         return table
-    return table.replace_schema_metadata({**(table.schema.metadata or {}), MARKS: json.dumps(marks)})
+    return table.replace_schema_metadata(
+        {**(table.schema.metadata or {}), TYPE_MARKERS_KEY: json.dumps(markers)}
+    )

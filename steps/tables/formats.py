@@ -109,15 +109,16 @@ def pluralize(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def is_spark_class(kind: type) -> bool:
+def is_spark_class(value_type: type) -> bool:
     """Whether a class is Spark's. Comity never collects the rows of its data frames."""
-    return any(base.__module__.partition(".")[0] == "pyspark" for base in kind.__mro__)
+    return any(base.__module__.partition(".")[0] == "pyspark" for base in value_type.__mro__)
 
 
-def is_spark_frame_class(kind: type) -> bool:
+def is_spark_frame_class(value_type: type) -> bool:
     """Whether a class is Spark's own data frame. The data frame of pandas on Spark is another class."""
     return any(
-        base.__name__ == "DataFrame" and base.__module__.startswith("pyspark.sql") for base in kind.__mro__
+        base.__name__ == "DataFrame" and base.__module__.startswith("pyspark.sql")
+        for base in value_type.__mro__
     )
 
 
@@ -137,5 +138,5 @@ def is_table(value: object) -> bool:
 
 def supports_arrow_stream(value: object) -> bool:
     """Whether a value names its columns and gives itself as a stream of Arrow, as polars and DuckDB's relations do."""
-    kind: Any = type(value)
-    return hasattr(kind, "__arrow_c_stream__") and hasattr(kind, "columns")
+    value_type: Any = type(value)
+    return hasattr(value_type, "__arrow_c_stream__") and hasattr(value_type, "columns")

@@ -21,7 +21,7 @@ from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 pd: Any = importlib.import_module("pandas")
 
-LAYOUT: Final = b"comity.layout"
+LAYOUT_KEY: Final = b"comity.layout"
 _ROWS_MAX: Final = 1_000_000_000
 """No data frame has more rows, so a larger number in an index is not a row number."""
 _LEVELS_MAX: Final = 32
@@ -73,7 +73,7 @@ def flatten_frame(frame: Any) -> tuple[Any, FrameLayout | None]:
     if not (labels or index):
         return frame, None
     flat = pd.DataFrame(frame).copy(deep=False)
-    # `check_names` refuses the labels that cannot be encoded.
+    # `validate_column_names` refuses the labels that cannot be encoded.
     flat.columns = [str(label) if str(label) in labels else label for label in frame.columns]
     flat.index = pd.RangeIndex(len(frame))
     for level, name in enumerate(index):
@@ -138,7 +138,7 @@ def read_layout(schema: Any) -> FrameLayout | None:
     """Return the layout of a schema's columns, or None if it is missing or malformed."""
     metadata: dict[bytes, bytes] = schema.metadata or {}
     try:
-        return msgspec.json.decode(metadata[LAYOUT], type=FrameLayout).select(schema.names)
+        return msgspec.json.decode(metadata[LAYOUT_KEY], type=FrameLayout).select(schema.names)
     except (KeyError, ValueError, RecursionError, msgspec.DecodeError):
         return None
 
@@ -147,7 +147,7 @@ def with_layout(table: Any, layout: FrameLayout | None) -> Any:
     if layout is None:
         return table
     metadata: dict[bytes, bytes] = table.schema.metadata or {}
-    return table.replace_schema_metadata({**metadata, LAYOUT: msgspec.json.encode(layout)})
+    return table.replace_schema_metadata({**metadata, LAYOUT_KEY: msgspec.json.encode(layout)})
 
 
 def _encode_label(label: object) -> list[_Label]:

@@ -14,46 +14,46 @@ import numpy as np
 from comity.steps.tables.arrow import get_child_fields, pa, pc
 
 
-def get_nesting_kind(kind: Any) -> str:
+def get_nesting_kind(data_type: Any) -> str:
     """DuckDB's word for a nested type of Arrow; empty for a leaf."""
     types = pa.types
-    if types.is_struct(kind):
-        return "struct" if kind.num_fields else ""
-    if types.is_map(kind):
+    if types.is_struct(data_type):
+        return "struct" if data_type.num_fields else ""
+    if types.is_map(data_type):
         return "map"
-    if types.is_fixed_size_list(kind):
+    if types.is_fixed_size_list(data_type):
         return "array"
     lists = (types.is_list, types.is_large_list, types.is_list_view, types.is_large_list_view)
-    return "list" if any(is_one(kind) for is_one in lists) else ""
+    return "list" if any(predicate(data_type) for predicate in lists) else ""
 
 
-def list_leaf_types(kind: Any) -> list[Any]:
+def list_leaf_types(data_type: Any) -> list[Any]:
     """The types of the leaves, in the order in which `mapped` numbers them."""
-    if not get_nesting_kind(kind):
-        return [kind]
-    return [leaf for field in get_child_fields(kind) for leaf in list_leaf_types(field.type)]
+    if not get_nesting_kind(data_type):
+        return [data_type]
+    return [leaf for field in get_child_fields(data_type) for leaf in list_leaf_types(field.type)]
 
 
-def map_leaves(column: Any, change: Callable[[Any, int], Any]) -> Any:
+def map_leaves(column: Any, transform: Callable[[Any, int], Any]) -> Any:
     """A column of a table with other leaves. `change` gets the values of a leaf and its number, chunk by chunk.
 
     It gets only values that rows have, and none that lie below a missing row or outside of a slice.
     """
     chunks = column.chunks or [pa.nulls(0, column.type)]
-    return pa.chunked_array([_map_array_leaves(chunk, change, count()) for chunk in chunks])
+    return pa.chunked_array([_map_array_leaves(chunk, transform, count()) for chunk in chunks])
 
 
-def _map_array_leaves(array: Any, change: Callable[[Any, int], Any], numbers: Iterator[int]) -> Any:
-    kind, nesting = array.type, get_nesting_kind(array.type)
+def _map_array_leaves(array: Any, transform: Callable[[Any, int], Any], leaf_indices: Iterator[int]) -> Any:
+    data_type, nesting = array.type, get_nesting_kind(array.type)
     if not nesting:
-        return change(array, next(numbers))
+        return transform(array, next(leaf_indices))
     missing = array.is_null()
     if nesting == "struct":
-        fields = [_map_array_leaves(child, change, numbers) for child in array.flatten()]
-        return pa.StructArray.from_arrays(fields, [field.name for field in kind], mask=missing)
+        fields = [_map_array_leaves(child, transform, leaf_indices) for child in array.flatten()]
+        return pa.StructArray.from_arrays(fields, [field.name for field in data_type], mask=missing)
     if nesting == "map":
         array = pa.ListArray.from_buffers(
-            pa.list_(kind.field(0)),
+            pa.list_(data_type.field(0)),
             len(array),
             array.buffers()[:2],
             offset=array.offset,
@@ -63,8 +63,10 @@ def _map_array_leaves(array: Any, change: Callable[[Any, int], Any], numbers: It
     # A list is missing if its offset is.
     offsets = pa.array(ends, pa.int32(), mask=np.append(missing.to_numpy(zero_copy_only=False), False))
     if nesting == "map":
-        keys, items = (_map_array_leaves(child, change, numbers) for child in array.flatten().flatten())
+        keys, items = (
+            _map_array_leaves(child, transform, leaf_indices) for child in array.flatten().flatten()
+        )
         return pa.MapArray.from_arrays(offsets, keys, items)
-    lists = pa.ListArray.from_arrays(offsets, _map_array_leaves(array.flatten(), change, numbers))
-    is_same = nesting == "array" and lists.type.value_type == kind.value_type
+    lists = pa.ListArray.from_arrays(offsets, _map_array_leaves(array.flatten(), transform, leaf_indices))
+    is_same = nesting == "array" and lists.type.value_type == data_type.value_type
     return array if is_same and lists.values.equals(array.flatten()) else lists

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias
 AnyPath: TypeAlias = Any
 """A `UPath`: a file in any file system, with the methods of `pathlib.Path`."""
 
-PART_BYTES: Final = 4 * 1_048_576
+READ_CHUNK_BYTES: Final = 4 * 1_048_576
 """Bytes that are hashed or copied at once."""
 _READ_FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 
@@ -49,18 +49,18 @@ class OpenFile:
 
     def compute_digest(self) -> str:
         """SHA-256 (hex) of the file. Raises as `FileView.read`."""
-        hashing, view = hashlib.sha256(), self.open_view()
-        while part := view.read(PART_BYTES):
-            hashing.update(part)
-        return hashing.hexdigest()
+        hasher, view = hashlib.sha256(), self.open_view()
+        while chunk := view.read(READ_CHUNK_BYTES):
+            hasher.update(chunk)
+        return hasher.hexdigest()
 
 
 class FileView(io.RawIOBase):
     """Reads an open file from a position of its own."""
 
     def __init__(self, opened: OpenFile) -> None:
-        self._opened = opened
-        self._at = 0
+        self._file = opened
+        self._position = 0
 
     def readable(self) -> bool:
         return True
@@ -69,12 +69,12 @@ class FileView(io.RawIOBase):
         return True
 
     def tell(self) -> int:
-        return self._at
+        return self._position
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        starts = {os.SEEK_SET: 0, os.SEEK_CUR: self._at, os.SEEK_END: self._opened.size}
-        self._at = starts[whence] + offset
-        return self._at
+        starts = {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._file.size}
+        self._position = starts[whence] + offset
+        return self._position
 
     def read(self, size: int = -1) -> bytes:
         """Read up to `size` bytes, or all that are left.
@@ -82,10 +82,12 @@ class FileView(io.RawIOBase):
         Raises:
             OSError: the file was changed since it was opened, so it is not the one that was verified.
         """
-        data = os.pread(self._opened.handle, self._opened.size - self._at if size < 0 else size, self._at)
-        if not self._opened.is_unchanged:
+        data = os.pread(
+            self._file.handle, self._file.size - self._position if size < 0 else size, self._position
+        )
+        if not self._file.is_unchanged:
             raise OSError("the file was modified while it was being read")
-        self._at += len(data)
+        self._position += len(data)
         return data
 
 

@@ -21,7 +21,7 @@ ipc: Any = importlib.import_module("pyarrow.ipc")
 
 CATEGORIES_MAX: Final = 10_000
 """Most categories of a column that are kept. A column with more comes back as its values."""
-TEXT_MAX: Final = 16 * 1_048_576
+SERIALIZED_CHARS_MAX: Final = 16 * 1_048_576
 """Longest text that is read."""
 
 
@@ -42,20 +42,24 @@ class ColumnTypeCollector:
 
     def __init__(self, schema: Any) -> None:
         self._empty = schema.empty_table()
-        self._open = [at for at, field in enumerate(schema) if pa.types.is_dictionary(field.type)]
+        self._dictionary_positions = [
+            at for at, field in enumerate(schema) if pa.types.is_dictionary(field.type)
+        ]
 
     @redact_errors
     def collect_categories(self, table: Table) -> Table:
         """Note the categories of some rows, and return these rows."""
-        for position in self._open:
+        for position in self._dictionary_positions:
             chunks = [*self._empty.column(position).chunks, *table.column(position).chunks]
             column = _build_empty_column(pa.chunked_array(chunks, table.column(position).type))
             self._empty = self._empty.set_column(position, table.column_names[position], column)
-        self._open = [at for at in self._open if pa.types.is_dictionary(self._empty.column(at).type)]
+        self._dictionary_positions = [
+            at for at in self._dictionary_positions if pa.types.is_dictionary(self._empty.column(at).type)
+        ]
         return table
 
     def serialize(self) -> str:
-        """As `types_of`."""
+        """As `serialize_column_types`."""
         return serialize_column_types(self._empty)
 
 
@@ -68,37 +72,37 @@ def restore_batch_types(schema: Any, tables: Iterator[Table], types: str) -> Bat
 
     Reading the rows raises `TypesChangedError` if they have other types than the text says.
     """
-    plain = _deserialize_column_types(types) is None
-    wanted = (
+    has_no_saved_types = _deserialize_column_types(types) is None
+    template = (
         convert_timestamps_to_utc(schema.empty_table())
-        if plain
+        if has_no_saved_types
         else restore_original_types(schema.empty_table(), types)
     )
 
     def iter_restored_batches() -> Iterator[Table]:
         for table in tables:
-            batch = table if plain else restore_original_types(table, types)
-            if not batch.schema.equals(wanted.schema):
+            batch = table if has_no_saved_types else restore_original_types(table, types)
+            if not batch.schema.equals(template.schema):
                 raise TypesChangedError
             yield batch
 
-    return BatchedTable(wanted.schema, iter_restored_batches())
+    return BatchedTable(template.schema, iter_restored_batches())
 
 
 @redact_errors
 def restore_original_types(table: Table, types: str) -> Table:
-    """A table as it was before a database kept it, by the text of `types_of`; without a text, times are in UTC."""
-    wanted = _deserialize_column_types(types)
+    """A table as it was before a database kept it, by the text of `serialize_column_types`; without a text, times are in UTC."""
+    template = _deserialize_column_types(types)
     table = convert_timestamps_to_utc(table)
     for position, name in enumerate(table.column_names):
         column = table.column(position)
-        if wanted is not None and name in wanted.schema.names:
-            column = _cast_if_lossless(column, wanted.column(name))
+        if template is not None and name in template.schema.names:
+            column = _cast_if_lossless(column, template.column(name))
         elif column.type == pa.int32() and column.null_count == len(column):
             # A database keeps a column without a type as int32.
             column = pa.chunked_array([pa.nulls(len(column))])
         table = table.set_column(position, name, column)
-    return table if wanted is None else table.replace_schema_metadata(wanted.schema.metadata)
+    return table if template is None else table.replace_schema_metadata(template.schema.metadata)
 
 
 def convert_timestamps_to_utc(table: Table) -> Table:
@@ -111,20 +115,22 @@ def convert_timestamps_to_utc(table: Table) -> Table:
 
 
 def _build_empty_column(column: Any) -> Any:
-    kind = column.type
-    if not pa.types.is_dictionary(kind):
-        return pa.array([], kind)
+    data_type = column.type
+    if not pa.types.is_dictionary(data_type):
+        return pa.array([], data_type)
     column = column.unify_dictionaries()
-    categories = column.chunk(0).dictionary if column.num_chunks else pa.array([], kind.value_type)
+    categories = column.chunk(0).dictionary if column.num_chunks else pa.array([], data_type.value_type)
     if len(categories) > CATEGORIES_MAX:
-        return pa.array([], kind.value_type)
-    return pa.DictionaryArray.from_arrays(pa.array([], kind.index_type), categories, ordered=kind.ordered)
+        return pa.array([], data_type.value_type)
+    return pa.DictionaryArray.from_arrays(
+        pa.array([], data_type.index_type), categories, ordered=data_type.ordered
+    )
 
 
 def _deserialize_column_types(types: str) -> Any:
     """The empty table in a text; None if there is none."""
     try:
-        data = base64.b64decode(types[:TEXT_MAX], validate=True)
+        data = base64.b64decode(types[:SERIALIZED_CHARS_MAX], validate=True)
         return ipc.open_stream(data).read_next_batch() if data else None
     except (ValueError, OSError, StopIteration):
         # Somebody else has changed the text. The values are verified, and have the types of the database.
@@ -133,20 +139,20 @@ def _deserialize_column_types(types: str) -> Any:
 
 def _cast_if_lossless(column: Any, empty: Any) -> Any:
     """The column in the type of an empty one, if it has the same values in it."""
-    kind = empty.type
-    if column.type == kind:
+    data_type = empty.type
+    if column.type == data_type:
         return column
     try:
-        if pa.types.is_null(kind):
+        if pa.types.is_null(data_type):
             retyped = pa.chunked_array([pa.nulls(len(column))])
-        elif pa.types.is_dictionary(kind):
+        elif pa.types.is_dictionary(data_type):
             indices = pc.index_in(column, value_set=empty.dictionary.cast(column.type))
-            chunks = indices.cast(kind.index_type).combine_chunks()
+            chunks = indices.cast(data_type.index_type).combine_chunks()
             retyped = pa.chunked_array(
-                [pa.DictionaryArray.from_arrays(chunks, empty.dictionary, ordered=kind.ordered)]
+                [pa.DictionaryArray.from_arrays(chunks, empty.dictionary, ordered=data_type.ordered)]
             )
         else:
-            retyped = column.cast(kind)
+            retyped = column.cast(data_type)
         before, after = (
             cast_to_canonical_types(pa.table({"": cells})).column(0) for cells in (column, retyped)
         )

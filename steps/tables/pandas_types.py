@@ -17,11 +17,11 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from comity.steps.tables.duckdb_types import ENUM, MARKS, read_type_markers, with_type_markers
+from comity.steps.tables.duckdb_types import ENUM, TYPE_MARKERS_KEY, read_type_markers, with_type_markers
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
-from comity.steps.tables.frame_layout import LAYOUT, read_layout, restore_frame
+from comity.steps.tables.frame_layout import LAYOUT_KEY, read_layout, restore_frame
 from comity.steps.tables.parquet_types import (
-    TYPE_HINTS,
+    TYPE_HINTS_KEY,
     apply_type_hints,
     has_special_categories,
     unify_categories,
@@ -34,8 +34,8 @@ pd: Any = importlib.import_module("pandas")
 # Arrow reads periods and intervals as numbers unless pandas has told it of them.
 pa.array(pd.PeriodIndex([], freq="D"))
 
-TEXTS: Final = (pa.string(), pa.large_string())
-_NULLABLE: Final = {
+STRING_TYPES: Final = (pa.string(), pa.large_string())
+_NULLABLE_DTYPES: Final = {
     **{f"{sign}int{bits}": f"{sign.upper()}Int{bits}" for sign in ("", "u") for bits in (8, 16, 32, 64)},
     "float": "Float32",
     "double": "Float64",
@@ -44,19 +44,19 @@ _NULLABLE: Final = {
     "large_string": "string",
 }
 """The types that pandas has besides those of numpy, by the name of their type in Arrow."""
-KIND: Final = b"comity.table"
+TABLE_KIND_KEY: Final = b"comity.table"
 """The entry of the metadata that names the kind of table that a step has returned, if that is not pandas."""
-_ARROWS: Final = b"comity.arrow_columns"
+_ARROW_COLUMNS_KEY: Final = b"comity.arrow_columns"
 """The entry of the metadata that lists the columns that pandas had kept in types of Arrow, as JSON."""
 
 ARROW_ERRORS: Final = (pa.ArrowException, TypeError, ValueError, OverflowError)
 """Errors that Arrow and pandas raise if they cannot convert. Their text holds values, so it is not repeated: a
 withheld value would reach Dagster's event log."""
-_FITTED: Final = ("date", "time", "duration", "binary")
+_COERCING_TYPE_KEYWORDS: Final = ("date", "time", "duration", "binary")
 """Words in the names of the types into which Arrow fits other values."""
-_DAYS: Final = {"date", "datetime", "datetime64", "Timestamp"}
+_DATE_TYPE_NAMES: Final = {"date", "datetime", "datetime64", "Timestamp"}
 _CONTAINERS: Final = {"list", "tuple", "set", "dict", "ndarray"}
-_KINDS_SHOWN: Final = 8
+_REPORTED_TYPES_MAX: Final = 8
 """Most types of values that an error names."""
 
 
@@ -73,23 +73,25 @@ def drop_row_number_columns(table: Any) -> Any:
 def _convert_frame(frame: Any) -> Any:
     """A data frame as an Arrow table without its index. The metadata list the columns of Arrow's own types."""
     table = pa.Table.from_pandas(_densify_sparse_columns(frame), preserve_index=False)
-    arrows = [name for name, kind in frame.dtypes.items() if isinstance(kind, pd.ArrowDtype)]
-    table = table.replace_schema_metadata({**table.schema.metadata, _ARROWS: json.dumps(arrows)})
+    arrow_columns = [name for name, dtype in frame.dtypes.items() if isinstance(dtype, pd.ArrowDtype)]
+    table = table.replace_schema_metadata(
+        {**table.schema.metadata, _ARROW_COLUMNS_KEY: json.dumps(arrow_columns)}
+    )
     return with_type_markers(
-        table, {name: [ENUM] for name, kind in frame.dtypes.items() if _has_custom_category_order(kind)}
+        table, {name: [ENUM] for name, dtype in frame.dtypes.items() if _has_custom_category_order(dtype)}
     )
 
 
-def _has_custom_category_order(kind: Any) -> bool:
+def _has_custom_category_order(dtype: Any) -> bool:
     """Whether pandas sorts texts by their categories and not by the alphabet, although Arrow is told of no order."""
-    if not isinstance(kind, pd.CategoricalDtype) or kind.ordered:
+    if not isinstance(dtype, pd.CategoricalDtype) or dtype.ordered:
         return False
-    return bool(kind.categories.inferred_type == "string" and not kind.categories.is_monotonic_increasing)
+    return bool(dtype.categories.inferred_type == "string" and not dtype.categories.is_monotonic_increasing)
 
 
 def _densify_sparse_columns(frame: Any) -> Any:
     """The data frame without sparse columns. Arrow has no sparse columns; the values stay the same."""
-    sparse = [name for name, kind in frame.dtypes.items() if isinstance(kind, pd.SparseDtype)]
+    sparse = [name for name, dtype in frame.dtypes.items() if isinstance(dtype, pd.SparseDtype)]
     return frame.astype({name: frame[name].dtype.subtype for name in sparse}) if sparse else frame
 
 
@@ -101,23 +103,33 @@ def get_schema_metadata(schema: Any) -> dict[bytes, bytes]:
 def build_stored_metadata(schema: Any) -> dict[str, str] | None:
     """The metadata of a schema, reduced to the kind of table and to types that Arrow lacks; None if empty."""
     entries = _index_column_entries(schema.pandas_metadata)
-    known = [(field, entries[field.name]) for field in schema if field.name in entries]
+    described_fields = [(field, entries[field.name]) for field in schema if field.name in entries]
     columns = [
         _build_column_entry(field, entry["numpy_type"])
-        for field, entry in known
+        for field, entry in described_fields
         if _has_nullable_dtype(entry, field)
     ]
-    listed = json.loads(get_schema_metadata(schema).get(_ARROWS, b"[]"))
-    arrows = [name for name in schema.names if name in listed]
-    kind = {KIND.decode(): schema.metadata[KIND].decode()} if KIND in get_schema_metadata(schema) else {}
-    kept = _build_pandas_metadata({}, columns) if columns else {}
-    if marks := {
+    listed = json.loads(get_schema_metadata(schema).get(_ARROW_COLUMNS_KEY, b"[]"))
+    arrow_columns = [name for name in schema.names if name in listed]
+    kind_entry = (
+        {TABLE_KIND_KEY.decode(): schema.metadata[TABLE_KIND_KEY].decode()}
+        if TABLE_KIND_KEY in get_schema_metadata(schema)
+        else {}
+    )
+    stored = _build_pandas_metadata({}, columns) if columns else {}
+    if markers := {
         name: leaves for name, leaves in read_type_markers(schema.metadata).items() if name in schema.names
     }:
-        kept[MARKS.decode()] = json.dumps(marks, sort_keys=True)
+        stored[TYPE_MARKERS_KEY.decode()] = json.dumps(markers, sort_keys=True)
     if (layout := read_layout(schema)) is not None:
-        kept[LAYOUT.decode()] = msgspec.json.encode(msgspec.structs.replace(layout, is_stored=True)).decode()
-    return {**kind, **({_ARROWS.decode(): json.dumps(arrows)} if arrows else {}), **kept} or None
+        stored[LAYOUT_KEY.decode()] = msgspec.json.encode(
+            msgspec.structs.replace(layout, is_stored=True)
+        ).decode()
+    return {
+        **kind_entry,
+        **({_ARROW_COLUMNS_KEY.decode(): json.dumps(arrow_columns)} if arrow_columns else {}),
+        **stored,
+    } or None
 
 
 def convert_to_pandas(table: Any) -> Any:
@@ -128,23 +140,23 @@ def convert_to_pandas(table: Any) -> Any:
     """
     metadata: dict[str, Any] = table.schema.pandas_metadata or {}
     entries = _index_column_entries(metadata)
-    arrows = set(json.loads(get_schema_metadata(table.schema).get(_ARROWS, b"[]")))
-    kept: dict[int, Any] = {}
+    arrow_columns = set(json.loads(get_schema_metadata(table.schema).get(_ARROW_COLUMNS_KEY, b"[]")))
+    converted: dict[int, Any] = {}
     for position, (field, column) in enumerate(zip(table.schema, table.columns, strict=True)):
         entry = entries.get(field.name, _build_column_entry(field, ""))
-        is_arrow_dtype = field.name in arrows or str(entry["numpy_type"]).endswith("[pyarrow]")
+        is_arrow_dtype = field.name in arrow_columns or str(entry["numpy_type"]).endswith("[pyarrow]")
         array = pd.arrays.ArrowExtensionArray(column) if is_arrow_dtype else _convert_exactly(column)
         if array is not None:
-            kept[position] = array
+            converted[position] = array
             table = table.set_column(position, field.name, pa.nulls(len(column)))
             entries.pop(field.name, None)
         elif pa.types.is_integer(field.type) and column.null_count and not _has_nullable_dtype(entry, field):
-            entries[field.name] = {**entry, "numpy_type": _NULLABLE[str(field.type)]}
-    if entries or kept:
+            entries[field.name] = {**entry, "numpy_type": _NULLABLE_DTYPES[str(field.type)]}
+    if entries or converted:
         table = table.replace_schema_metadata(_build_pandas_metadata(metadata, list(entries.values())))
     # Whole numbers in lists and structures have no column that could get a type.
     frame = table.to_pandas(integer_object_nulls=True)
-    for position, column in kept.items():
+    for position, column in converted.items():
         frame.isetitem(position, column)
     return frame
 
@@ -156,29 +168,29 @@ def to_original_frame(table: Any) -> Any:
 
 def _convert_exactly(column: Any) -> Any:
     """Return a pandas array for a column that `to_pandas` would change, or None for any other column."""
-    kind = column.type
+    dtype = column.type
     if _has_nanoseconds(column):
         return pd.arrays.ArrowExtensionArray(column)
-    if has_special_categories(kind):
+    if has_special_categories(dtype):
         array = unify_categories(column)
         categories = pd.Index(convert_to_pandas(pa.table({"": array.dictionary}))[""]).rename(None)
         return pd.Categorical.from_codes(
-            array.indices.cast(pa.int64()).fill_null(-1).to_numpy(), categories, kind.ordered
+            array.indices.cast(pa.int64()).fill_null(-1).to_numpy(), categories, dtype.ordered
         )
-    return pd.array(column.to_pylist(), object) if kind == pa.uuid() else None
+    return pd.array(column.to_pylist(), object) if dtype == pa.uuid() else None
 
 
 def _has_nanoseconds(column: Any) -> bool:
     """Whether a column has times of day with nanoseconds, which Python's times do not have."""
     if not (pa.types.is_time64(column.type) and column.type.unit == "ns"):
         return False
-    whole = column.cast(pa.time64("us"), safe=False).cast(column.type)
-    return not whole.equals(column)
+    truncated = column.cast(pa.time64("us"), safe=False).cast(column.type)
+    return not truncated.equals(column)
 
 
 def _has_nullable_dtype(entry: Mapping[str, Any], field: Any) -> bool:
     """Whether a column has a type that only pandas has. If the column was cast, its entry may be out of date."""
-    return bool(entry["numpy_type"] == _NULLABLE.get(str(field.type)))
+    return bool(entry["numpy_type"] == _NULLABLE_DTYPES.get(str(field.type)))
 
 
 def _index_column_entries(metadata: Mapping[str, Any] | None) -> dict[str, dict[str, Any]]:
@@ -186,12 +198,12 @@ def _index_column_entries(metadata: Mapping[str, Any] | None) -> dict[str, dict[
     return {entry.get("field_name", entry["name"]): entry for entry in (metadata or {}).get("columns", [])}
 
 
-def _build_column_entry(field: Any, kind: str) -> dict[str, Any]:
+def _build_column_entry(field: Any, dtype: str) -> dict[str, Any]:
     return {
         "name": field.name,
         "field_name": field.name,
         "pandas_type": str(field.type),
-        "numpy_type": kind,
+        "numpy_type": dtype,
         "metadata": None,
     }
 
@@ -203,12 +215,12 @@ def _build_pandas_metadata(metadata: Mapping[str, Any], columns: list[dict[str, 
 def strip_sensitive_metadata(table: Any) -> Any:
     """Remove the metadata that could contain withheld values: `attrs`, type hints, and the names of label levels."""
     layout = read_layout(table.schema)
-    removed = (b"PANDAS_ATTRS", TYPE_HINTS, LAYOUT)
+    removed = (b"PANDAS_ATTRS", TYPE_HINTS_KEY, LAYOUT_KEY)
     metadata = {key: value for key, value in get_schema_metadata(table.schema).items() if key not in removed}
     if layout is not None:
-        metadata[LAYOUT] = msgspec.json.encode(msgspec.structs.replace(layout, axes=[]))
-    if (described := table.schema.pandas_metadata) is not None:
-        metadata[b"pandas"] = json.dumps({**described, "attributes": {}}).encode()
+        metadata[LAYOUT_KEY] = msgspec.json.encode(msgspec.structs.replace(layout, axes=[]))
+    if (pandas_metadata := table.schema.pandas_metadata) is not None:
+        metadata[b"pandas"] = json.dumps({**pandas_metadata, "attributes": {}}).encode()
     return table.replace_schema_metadata(metadata or None)
 
 
@@ -237,7 +249,7 @@ def convert_frame_losslessly(frame: Any) -> Any:
     for name, column in zip(table.column_names, table.columns, strict=True):
         if frame[name].dtype != object or pa.types.is_map(column.type):
             continue
-        may_change = any(word in str(column.type) for word in _FITTED)
+        may_change = any(word in str(column.type) for word in _COERCING_TYPE_KEYWORDS)
         if may_change and not all(map(_is_value_preserved, frame[name], column.to_pylist())):
             raise _build_mixed_types_error(name, frame[name])
     return table
@@ -301,19 +313,21 @@ def _is_pair(value: Any) -> bool:
     return type(value) is tuple and len(cast("tuple[object, ...]", value)) == len(("key", "value"))
 
 
-def _is_value_preserved(original: object, kept: object) -> bool:
+def _is_value_preserved(original: object, converted: object) -> bool:
     """Whether Arrow has kept a value. A missing value is kept as None."""
-    if isinstance(kept, dict):
+    if isinstance(converted, dict):
         fields = cast("Mapping[object, object]", original)
         return all(
             _is_value_preserved(fields.get(name), inner)
-            for name, inner in cast("dict[object, object]", kept).items()
+            for name, inner in cast("dict[object, object]", converted).items()
         )
-    if isinstance(kept, list):
-        return all(map(_is_value_preserved, cast("Iterable[object]", original), cast("list[object]", kept)))
+    if isinstance(converted, list):
+        return all(
+            map(_is_value_preserved, cast("Iterable[object]", original), cast("list[object]", converted))
+        )
     # A time at midnight is a date.
-    return kept is None or bool(
-        original == kept or (type(kept) is date and original == datetime.combine(kept, time()))
+    return converted is None or bool(
+        original == converted or (type(converted) is date and original == datetime.combine(converted, time()))
     )
 
 
@@ -334,26 +348,26 @@ def _find_conversion_error(name: str, column: Any) -> UnwritableError | None:
 
 def _build_mixed_types_error(name: str, column: Any) -> UnwritableError:
     """The error for a column whose values have no type in common. It shows none of them."""
-    kinds = sorted(set(map(_describe_value_type, column)) - {"NoneType", "NaTType"})
-    if any(kind.endswith("zone") for kind in kinds):
-        cure = "Make the values either all time zone-aware or all naive."
-    elif {kind.partition(" ")[0] for kind in kinds} <= _DAYS:
-        cure = f"Convert the column to a single type with pd.to_datetime(df[{name!r}])."
-    elif kinds == ["int"]:
+    type_names = sorted(set(map(_describe_value_type, column)) - {"NoneType", "NaTType"})
+    if any(type_name.endswith("zone") for type_name in type_names):
+        remedy = "Make the values either all time zone-aware or all naive."
+    elif {type_name.partition(" ")[0] for type_name in type_names} <= _DATE_TYPE_NAMES:
+        remedy = f"Convert the column to a single type with pd.to_datetime(df[{name!r}])."
+    elif type_names == ["int"]:
         # Whole numbers have a common type, unless they are too large for it.
-        cure = f"Convert the column to UInt64, or to strings with df[{name!r}].astype(str)."
-    elif set(kinds) <= _CONTAINERS:
-        cure = (
+        remedy = f"Convert the column to UInt64, or to strings with df[{name!r}].astype(str)."
+    elif set(type_names) <= _CONTAINERS:
+        remedy = (
             "Use a single type for the nested values, or convert the column to strings with"
             f" df[{name!r}].astype(str)."
         )
     else:
-        cure = f"Convert the column to a single type, for example to strings with df[{name!r}].astype(str)."
-    held = ", ".join(kinds[:_KINDS_SHOWN])
+        remedy = f"Convert the column to a single type, for example to strings with df[{name!r}].astype(str)."
+    found_types = ", ".join(type_names[:_REPORTED_TYPES_MAX])
     return _build_column_error(
         name,
         f"Cannot write column {name!r}, because no Arrow type can represent all of its values (found:"
-        f" {held}). {cure}",
+        f" {found_types}). {remedy}",
     )
 
 

@@ -3,7 +3,7 @@
 A step can ask for a table whose rows are read on demand: of polars, DuckDB or Arrow. polars and DuckDB are imported
 here only for such a step.
 
-A table gets the same bytes as from `arrow.table_bytes`, unless its rows are so wide that a row group would be too
+A table gets the same bytes as from `arrow.serialize_table`, unless its rows are so wide that a row group would be too
 large.
 """
 
@@ -38,7 +38,7 @@ from comity.steps.tables.batches import (
 from comity.steps.tables.open_file import OpenFile
 from comity.steps.tables.parquet_reader import Int96ScanResult, ParquetReader
 
-GROUP_BYTES: Final = 128 * 1_048_576
+ROW_GROUP_BYTES: Final = 128 * 1_048_576
 """Size at which a row group ends early. It is in memory while it is written."""
 COPY_ROWS: Final = 131_072
 COPY_BYTES: Final = 32 * 1_048_576
@@ -52,22 +52,22 @@ def write_large_parquet(table: BatchedTable, file: BinaryIO) -> None:
         UnwritableError: the format cannot hold a column.
         OSError: the disk refuses.
     """
-    plain = redact_errors(cast_to_schema)
+    cast_group = redact_errors(cast_to_schema)
     try:
-        first = next(parts := iter_row_groups(table.tables, ROW_GROUP_ROWS, GROUP_BYTES), None)
+        first = next(row_groups := iter_row_groups(table.tables, ROW_GROUP_ROWS, ROW_GROUP_BYTES), None)
         if first is None:
             # A table without rows has one group, too.
             first = pa.Table.from_batches([], table.schema)
         schema = build_file_schema(table.schema, first)
         with pq.ParquetWriter(file, schema, compression="zstd", version="2.6") as writer:
-            for group in chain([first], parts):
-                writer.write_table(plain(group, schema), row_group_size=ROW_GROUP_ROWS)
+            for group in chain([first], row_groups):
+                writer.write_table(cast_group(group, schema), row_group_size=ROW_GROUP_ROWS)
     except pa.ArrowException:
         raise build_write_error(pa.Table.from_batches([], table.schema), "parquet") from None
 
 
 def write_parquet_table(table: Table | BatchedTable, file: BinaryIO) -> None:
-    """Write a table of any size into a Parquet file, as the store of files does. Raises as `write_parquet`."""
+    """Write a table of any size into a Parquet file, as the store of files does. Raises as `write_large_parquet`."""
     large = to_batches_if_large(table)
     if large is None:
         file.write(serialize_table(collect_table(table), "parquet"))
@@ -87,17 +87,19 @@ class ParquetTable:
     """A table in an open Parquet file, or in the bytes of a small one. Its rows are read on demand."""
 
     file: OpenFile | bytes
-    chosen: tuple[str, ...] | None = None
+    selected_columns: tuple[str, ...] | None = None
     """The columns that the table has, in this order; None for all that are in the file."""
-    times: list[Int96ScanResult] = field(default_factory=list[Int96ScanResult], compare=False, repr=False)
+    int96_cache: list[Int96ScanResult] = field(
+        default_factory=list[Int96ScanResult], compare=False, repr=False
+    )
     """The result of the first reader's look at the times. It serves all later readers of the file."""
 
     @property
     def schema(self) -> Any:
         schema = self.open_reader().schema
-        if self.chosen is None:
+        if self.selected_columns is None:
             return schema
-        return pa.schema([schema.field(name) for name in self.chosen], metadata=schema.metadata)
+        return pa.schema([schema.field(name) for name in self.selected_columns], metadata=schema.metadata)
 
     @property
     def columns(self) -> list[str]:
@@ -107,7 +109,7 @@ class ParquetTable:
         return self.open_reader().rows
 
     def select(self, names: Sequence[str]) -> ParquetTable:
-        return ParquetTable(self.file, tuple(names), self.times)
+        return ParquetTable(self.file, tuple(names), self.int96_cache)
 
     def open_view(self) -> Any:
         """The file from its beginning, for one more reader."""
@@ -123,24 +125,24 @@ class ParquetTable:
         Raises:
             UnwritableError: the file is no Parquet table, or was changed.
         """
-        batches = self.open_reader().iter_batches(BATCH_ROWS, self.chosen)
+        batches = self.open_reader().iter_batches(BATCH_ROWS, self.selected_columns)
         while (batch := read_next_batch(batches)) is not None:
             yield self._reorder_columns(pa.Table.from_batches([batch]))
 
     @redact_errors
     def read_all(self) -> Table:
         """All rows, in memory."""
-        return self._reorder_columns(self.open_reader().read(self.chosen))
+        return self._reorder_columns(self.open_reader().read(self.selected_columns))
 
     def _reorder_columns(self, table: Table) -> Table:
         """The columns as they were chosen. Arrow reads them in the order of the file."""
-        return table if self.chosen is None else table.select(list(self.chosen))
+        return table if self.selected_columns is None else table.select(list(self.selected_columns))
 
     def open_reader(self) -> ParquetReader:
         """One more reader of the whole file."""
         with translate_parse_errors("parquet"):
-            reader = ParquetReader(self.open_view(), next(iter(self.times), None))
-            self.times[:] = [reader.int96_scan]
+            reader = ParquetReader(self.open_view(), next(iter(self.int96_cache), None))
+            self.int96_cache[:] = [reader.int96_scan]
             return reader
 
 
@@ -160,23 +162,23 @@ def to_duckdb_relation(table: ParquetTable) -> Any:
 def to_lazy_frame(table: ParquetTable) -> Any:
     """The table as a `LazyFrame` of polars, which reads the columns that a query needs. None if polars cannot do so."""
     polars: Any = importlib.import_module("polars")
-    kinds = list(table.schema.types)
-    if any(map(pa.types.is_dictionary, kinds)) or not hasattr(polars.LazyFrame, "collect_batches"):
+    column_types = list(table.schema.types)
+    if any(map(pa.types.is_dictionary, column_types)) or not hasattr(polars.LazyFrame, "collect_batches"):
         # The categories of a column are only known from all rows.
         return None
     names = table.columns
 
     def read_frames(
-        columns: Sequence[str] | None, where: Any, rows: int | None, _: int | None
+        columns: Sequence[str] | None, predicate: Any, rows: int | None, _: int | None
     ) -> Iterator[Any]:
         # polars asks for no column if it counts rows, and a frame without columns has none.
-        chosen = names if columns is None else list(columns)
-        for part in table.select(chosen or names[:1]).iter_batches():
+        selected = names if columns is None else list(columns)
+        for part in table.select(selected or names[:1]).iter_batches():
             frame = polars.from_arrow(part)
             if rows is not None:
                 frame = frame.head(rows)
                 rows -= frame.height
-            yield (frame if where is None else frame.filter(where)).select(chosen or names[:1])
+            yield (frame if predicate is None else frame.filter(predicate)).select(selected or names[:1])
             if rows == 0:
                 return
 

@@ -18,7 +18,7 @@ from comity.steps.tables.pandas_types import get_schema_metadata, pa, pc
 
 _SCAN_ROWS: Final = 65_536
 """Rows whose times are compared at once."""
-_NEGATIVE_REST: Final = 2**64 % 1_000
+_NEGATIVE_TIME_REMAINDER: Final = 2**64 % 1_000
 """Older versions of Arrow wrote a negative time of day before 1970. Such a time is right only in nanoseconds, and the
 two readings leave this rest."""
 _SPARK_SCHEMA: Final = b"org.apache.spark.sql.parquet.row.metadata"
@@ -28,7 +28,7 @@ _SPARK_SCHEMA: Final = b"org.apache.spark.sql.parquet.row.metadata"
 class Int96ScanResult:
     """The columns with a time that nanoseconds cannot hold, and whether microseconds would change any time."""
 
-    far: frozenset[str]
+    out_of_range_columns: frozenset[str]
     has_nanoseconds: bool
 
 
@@ -43,7 +43,7 @@ class ParquetReader:
     """
 
     def __init__(self, source: Any, times: Int96ScanResult | None = None) -> None:
-        self._source, self._times = source, times
+        self._source, self._int96_scan = source, times
         self._file = self._open_file("ns")
         self.rows = int(self._file.metadata.num_rows)
 
@@ -67,22 +67,22 @@ class ParquetReader:
     @property
     def schema(self) -> Any:
         schema = self._file.schema_arrow
-        for name in self.int96_scan.far:
+        for name in self.int96_scan.out_of_range_columns:
             schema = schema.set(schema.get_field_index(name), self._microsecond_file.schema_arrow.field(name))
         return schema
 
     @property
     def int96_scan(self) -> Int96ScanResult:
-        if self._times is None:
-            self._times = self._scan_int96_columns()
-        return self._times
+        if self._int96_scan is None:
+            self._int96_scan = self._scan_int96_columns()
+        return self._int96_scan
 
     def _scan_int96_columns(self) -> Int96ScanResult:
         if all(column.physical_type != "INT96" for column in self._file.schema):
             return Int96ScanResult(frozenset(), has_nanoseconds=False)
         fields = zip(self._file.schema_arrow, self._microsecond_file.schema_arrow, strict=True)
         names = [fine.name for fine, coarse in fields if fine.type != coarse.type]
-        far, has_nanoseconds = set[str](), False
+        out_of_range, has_nanoseconds = set[str](), False
         for batches in self._iter_batches_in_both_units(_SCAN_ROWS, names, names):
             for name in names:
                 for fine, coarse in zip(
@@ -90,44 +90,48 @@ class ParquetReader:
                 ):
                     if fine.type == coarse.type:
                         continue
-                    rest = _compute_nanosecond_remainder(fine, coarse)
-                    has_nanoseconds |= bool(pc.any(pc.not_equal(rest, 0)).as_py())
-                    whole = pc.divide(pc.subtract(fine.cast(pa.int64()), rest), 1_000)
-                    is_other = pc.not_equal(whole, coarse.cast(pa.int64()))
-                    if pc.any(pc.and_(is_other, pc.not_equal(rest, _NEGATIVE_REST))).as_py():
-                        far.add(name)
-        return Int96ScanResult(frozenset(far), has_nanoseconds)
+                    remainder = _compute_nanosecond_remainder(fine, coarse)
+                    has_nanoseconds |= bool(pc.any(pc.not_equal(remainder, 0)).as_py())
+                    microseconds = pc.divide(pc.subtract(fine.cast(pa.int64()), remainder), 1_000)
+                    differs = pc.not_equal(microseconds, coarse.cast(pa.int64()))
+                    if pc.any(pc.and_(differs, pc.not_equal(remainder, _NEGATIVE_TIME_REMAINDER))).as_py():
+                        out_of_range.add(name)
+        return Int96ScanResult(frozenset(out_of_range), has_nanoseconds)
 
     def _iter_batches_in_both_units(
         self, rows: int, columns: Sequence[str] | None, coarse_columns: Sequence[str]
     ) -> Iterator[tuple[Any, Any]]:
         """The same rows in nanoseconds and in microseconds. Arrow's batches of other columns may end elsewhere."""
         coarse = self._microsecond_file.iter_batches(batch_size=rows, columns=coarse_columns)
-        waiting = pa.Table.from_batches([], self._microsecond_file.schema_arrow).select(coarse_columns)
+        buffered = pa.Table.from_batches([], self._microsecond_file.schema_arrow).select(coarse_columns)
         for batch in self._file.iter_batches(batch_size=rows, columns=columns):
-            while len(waiting) < len(batch):
-                waiting = pa.concat_tables(
-                    [waiting, pa.Table.from_batches([next(coarse)]).select(coarse_columns)]
+            while len(buffered) < len(batch):
+                buffered = pa.concat_tables(
+                    [buffered, pa.Table.from_batches([next(coarse)]).select(coarse_columns)]
                 )
-            yield pa.Table.from_batches([batch]), waiting.slice(0, len(batch))
-            waiting = waiting.slice(len(batch))
+            yield pa.Table.from_batches([batch]), buffered.slice(0, len(batch))
+            buffered = buffered.slice(len(batch))
 
     def _find_out_of_range_columns(self, columns: Sequence[str] | None) -> list[str]:
-        return sorted(name for name in self.int96_scan.far if columns is None or name in columns)
+        return sorted(
+            name for name in self.int96_scan.out_of_range_columns if columns is None or name in columns
+        )
 
     def read(self, columns: Sequence[str] | None = None) -> Any:
         """All rows as an Arrow table, of all columns or of some."""
-        table, far = self._file.read(columns=columns), self._find_out_of_range_columns(columns)
+        table, out_of_range = self._file.read(columns=columns), self._find_out_of_range_columns(columns)
         return (
-            _replace_out_of_range_columns(table, self._microsecond_file.read(columns=far).select(far))
-            if far
+            _replace_out_of_range_columns(
+                table, self._microsecond_file.read(columns=out_of_range).select(out_of_range)
+            )
+            if out_of_range
             else table
         )
 
     def iter_batches(self, rows: int, columns: Sequence[str] | None = None) -> Iterator[Any]:
         """The rows as record batches of at most so many rows."""
-        if far := self._find_out_of_range_columns(columns):
-            for fine, coarse in self._iter_batches_in_both_units(rows, columns, far):
+        if out_of_range := self._find_out_of_range_columns(columns):
+            for fine, coarse in self._iter_batches_in_both_units(rows, columns, out_of_range):
                 yield from _replace_out_of_range_columns(fine, coarse).to_batches()
         else:
             yield from self._file.iter_batches(batch_size=rows, columns=columns)
@@ -135,10 +139,12 @@ class ParquetReader:
     def to_arrow_dataset(self, schema: Any) -> Any:
         """Some columns as a dataset of Arrow. It reads on demand, unless the file needs both units of time."""
         datasets: Any = importlib.import_module("pyarrow.dataset")
-        if self.int96_scan.far and self.int96_scan.has_nanoseconds:
+        if self.int96_scan.out_of_range_columns and self.int96_scan.has_nanoseconds:
             return datasets.dataset(self.read(schema.names).select(schema.names))
-        form = datasets.ParquetFileFormat(coerce_int96_timestamp_unit="us" if self.int96_scan.far else "ns")
-        return datasets.FileSystemDataset([form.make_fragment(self._source)], schema, form)
+        file_format = datasets.ParquetFileFormat(
+            coerce_int96_timestamp_unit="us" if self.int96_scan.out_of_range_columns else "ns"
+        )
+        return datasets.FileSystemDataset([file_format.make_fragment(self._source)], schema, file_format)
 
 
 def build_microsecond_read_options() -> Any:
@@ -152,25 +158,25 @@ def restore_spark_time_zones(table: Any, schema: Any) -> Any:
     with contextlib.suppress(KeyError, TypeError, ValueError):
         fields = json.loads(get_schema_metadata(schema)[_SPARK_SCHEMA])["fields"]
         instants = [field["name"] for field in fields if field["type"] == "timestamp"]
-    for place, field in enumerate(table.schema):
+    for position, field in enumerate(table.schema):
         if field.name in instants and pa.types.is_timestamp(field.type):
             table = table.set_column(
-                place, field.name, table[place].cast(pa.timestamp(field.type.unit, "UTC"))
+                position, field.name, table[position].cast(pa.timestamp(field.type.unit, "UTC"))
             )
     return table
 
 
 def _iter_timestamp_arrays(column: Any) -> Iterator[Any]:
     """The times of a column, also those inside of its lists, structures and maps."""
-    kind = column.type
-    if pa.types.is_timestamp(kind):
+    data_type = column.type
+    if pa.types.is_timestamp(data_type):
         yield column
-    elif pa.types.is_struct(kind):
+    elif pa.types.is_struct(data_type):
         for child in column.flatten():
             yield from _iter_timestamp_arrays(child)
-    elif pa.types.is_map(kind):
-        yield from _iter_timestamp_arrays(column.cast(pa.list_(kind.field(0))))
-    elif kind.num_fields:
+    elif pa.types.is_map(data_type):
+        yield from _iter_timestamp_arrays(column.cast(pa.list_(data_type.field(0))))
+    elif data_type.num_fields:
         yield from _iter_timestamp_arrays(pc.list_flatten(column))
 
 
@@ -183,7 +189,7 @@ def _replace_out_of_range_columns(table: Any, coarse: Any) -> Any:
     for field, column in zip(coarse.schema, coarse.columns, strict=True):
         times, fine = column, table[field.name]
         if pa.types.is_timestamp(field.type):
-            is_negative = pc.equal(_compute_nanosecond_remainder(fine, column), _NEGATIVE_REST)
+            is_negative = pc.equal(_compute_nanosecond_remainder(fine, column), _NEGATIVE_TIME_REMAINDER)
             times = pc.if_else(is_negative, fine.cast(field.type, safe=False), column)
         table = table.set_column(table.schema.get_field_index(field.name), field, times)
     return table

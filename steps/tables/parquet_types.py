@@ -15,7 +15,7 @@ import msgspec
 pa: Any = importlib.import_module("pyarrow")
 pc: Any = importlib.import_module("pyarrow.compute")
 
-TYPE_HINTS: Final = b"comity.types"
+TYPE_HINTS_KEY: Final = b"comity.types"
 _CATEGORIES_MAX: Final = 100_000
 """Every reader parses the file's footer, so a column with more categories is stored without a hint."""
 
@@ -28,17 +28,18 @@ class _TypeHint(msgspec.Struct, frozen=True, omit_defaults=True):
     has_integer_ends: bool = False
 
 
-def is_interval(kind: Any) -> bool:
-    return getattr(kind, "extension_name", "") == "pandas.interval"
+def is_interval(data_type: Any) -> bool:
+    return getattr(data_type, "extension_name", "") == "pandas.interval"
 
 
-def is_plain_extension_type(kind: Any) -> bool:
+def is_plain_extension_type(data_type: Any) -> bool:
     """Check for a UUID, period, or interval. Unlike other extension types, these contain nothing but their values."""
-    name = getattr(kind, "extension_name", "")
+    name = getattr(data_type, "extension_name", "")
     if name in ("pandas.period", "pandas.interval"):
         with contextlib.suppress(TypeError, ValueError, NotImplementedError):
             return bool(
-                kind.to_pandas_dtype() and pa.types.is_primitive(getattr(kind, "subtype", kind.storage_type))
+                data_type.to_pandas_dtype()
+                and pa.types.is_primitive(getattr(data_type, "subtype", data_type.storage_type))
             )
     return name == "arrow.uuid"
 
@@ -52,11 +53,11 @@ def unify_categories(column: Any) -> Any:
     return column.unify_dictionaries().combine_chunks()
 
 
-def has_special_categories(kind: Any) -> bool:
+def has_special_categories(data_type: Any) -> bool:
     """Check for a dictionary whose extension type or time zone Arrow would lose in Parquet or pandas."""
-    if not pa.types.is_dictionary(kind):
+    if not pa.types.is_dictionary(data_type):
         return False
-    return is_plain_extension_type(kind.value_type) or bool(getattr(kind.value_type, "tz", None))
+    return is_plain_extension_type(data_type.value_type) or bool(getattr(data_type.value_type, "tz", None))
 
 
 def to_stored_field(field: Any) -> Any:
@@ -75,37 +76,41 @@ def to_stored_values(array: Any) -> Any:
     return categories.take(array.indices)
 
 
-def _has_integer_bounds(kind: Any) -> bool:
-    return is_interval(kind) and bool(pa.types.is_integer(kind.subtype))
+def _has_integer_bounds(data_type: Any) -> bool:
+    return is_interval(data_type) and bool(pa.types.is_integer(data_type.subtype))
 
 
 def _cast_interval_bounds(intervals: Any, subtype: Any) -> Any:
-    kind = intervals.type.__class__(subtype, intervals.type.closed)
-    return kind.wrap_array(intervals.storage.cast(kind.storage_type))
+    data_type = intervals.type.__class__(subtype, intervals.type.closed)
+    return data_type.wrap_array(intervals.storage.cast(data_type.storage_type))
 
 
 def build_type_hint_metadata(table: Any) -> dict[str, str]:
-    """Return the metadata that `restore_types` needs for a table. Most tables need none."""
+    """Return the metadata that `apply_type_hints` needs for a table. Most tables need none."""
     hints = {
         name: hint for name in table.column_names if (hint := _build_type_hint(table[name])) != _TypeHint()
     }
-    return {TYPE_HINTS.decode(): msgspec.json.encode(hints).decode()} if hints else {}
+    return {TYPE_HINTS_KEY.decode(): msgspec.json.encode(hints).decode()} if hints else {}
 
 
 def _build_type_hint(column: Any) -> _TypeHint:
     is_dictionary = pa.types.is_dictionary(column.type)
-    kind = column.type.value_type if is_dictionary else column.type
-    in_seconds = (pa.types.is_timestamp(kind) or pa.types.is_time32(kind)) and kind.unit == "s"
-    if is_dictionary and _can_store_categories(kind):
+    data_type = column.type.value_type if is_dictionary else column.type
+    in_seconds = (pa.types.is_timestamp(data_type) or pa.types.is_time32(data_type)) and data_type.unit == "s"
+    if is_dictionary and _can_store_categories(data_type):
         with contextlib.suppress(pa.ArrowException):
             if len(categories := unify_categories(column).dictionary) <= _CATEGORIES_MAX:
                 lists = [part.cast(pa.string()).to_pylist() for part in split_into_primitives(categories)]
-                return _TypeHint(in_seconds, lists, column.type.ordered, _has_integer_bounds(kind))
+                return _TypeHint(in_seconds, lists, column.type.ordered, _has_integer_bounds(data_type))
     return _TypeHint(in_seconds)
 
 
-def _can_store_categories(kind: Any) -> bool:
-    return bool(pa.types.is_primitive(kind) or pa.types.is_decimal(kind) or is_plain_extension_type(kind))
+def _can_store_categories(data_type: Any) -> bool:
+    return bool(
+        pa.types.is_primitive(data_type)
+        or pa.types.is_decimal(data_type)
+        or is_plain_extension_type(data_type)
+    )
 
 
 def split_into_primitives(array: Any) -> list[Any]:
@@ -117,22 +122,26 @@ def split_into_primitives(array: Any) -> list[Any]:
     return [array.view(f"int{array.type.bit_width}") if pa.types.is_temporal(array.type) else array]
 
 
-def _join_primitives(parts: list[Any], kind: Any) -> Any:
-    """Reverse `split_values`."""
-    if is_interval(kind):
-        ends = [part.view(kind.subtype) for part in parts]
-        return kind.wrap_array(pa.StructArray.from_arrays(ends, fields=list(kind.storage_type)))
-    return kind.wrap_array(parts[0]) if isinstance(kind, pa.BaseExtensionType) else parts[0].view(kind)
+def _join_primitives(parts: list[Any], data_type: Any) -> Any:
+    """Reverse `split_into_primitives`."""
+    if is_interval(data_type):
+        ends = [part.view(data_type.subtype) for part in parts]
+        return data_type.wrap_array(pa.StructArray.from_arrays(ends, fields=list(data_type.storage_type)))
+    return (
+        data_type.wrap_array(parts[0])
+        if isinstance(data_type, pa.BaseExtensionType)
+        else parts[0].view(data_type)
+    )
 
 
 def apply_type_hints(table: Any) -> Any:
     """Apply and remove a table's type hints. Hints that are malformed or don't fit the values are ignored."""
     metadata: dict[bytes, bytes] = table.schema.metadata or {}
-    if TYPE_HINTS not in metadata:
+    if TYPE_HINTS_KEY not in metadata:
         return table
     hints: dict[str, _TypeHint] = {}
     with contextlib.suppress(ValueError, RecursionError, msgspec.DecodeError):
-        hints = msgspec.json.decode(metadata.pop(TYPE_HINTS), type=dict[str, _TypeHint])
+        hints = msgspec.json.decode(metadata.pop(TYPE_HINTS_KEY), type=dict[str, _TypeHint])
     for position, field in enumerate(table.schema):
         if field.name in hints and _can_store_categories(field.type):
             with contextlib.suppress(pa.ArrowException, TypeError, ValueError):
@@ -149,12 +158,14 @@ def _restore_column(column: Any, hint: _TypeHint) -> Any:
     if not hint.categories:
         return column
     parts = split_into_primitives(pa.concat_arrays(column.chunks or [pa.nulls(0, column.type)]))
-    listed = [
+    category_parts = [
         pa.array(texts, pa.string()).cast(part.type)
         for texts, part in zip(hint.categories, parts, strict=True)
     ]
-    indices = pc.index_in(_encode_as_integers(parts, listed), _encode_as_integers(listed, listed))
-    categories = _join_primitives(listed, column.type)
+    indices = pc.index_in(
+        _encode_as_integers(parts, category_parts), _encode_as_integers(category_parts, category_parts)
+    )
+    categories = _join_primitives(category_parts, column.type)
     if hint.has_integer_ends and is_interval(column.type):
         categories = _cast_interval_bounds(categories, pa.int64())
     in_pandas = pa.table({"": categories}).to_pandas()[""]
@@ -163,9 +174,9 @@ def _restore_column(column: Any, hint: _TypeHint) -> Any:
     return pa.DictionaryArray.from_arrays(indices, categories, ordered=hint.is_ordered)
 
 
-def _encode_as_integers(parts: list[Any], listed: list[Any]) -> Any:
+def _encode_as_integers(parts: list[Any], category_parts: list[Any]) -> Any:
     """Return one number per value, from the positions of its parts in `listed`, or null if a part is not listed."""
     numbers = pa.scalar(0, pa.int64())
-    for part, known in zip(parts, listed, strict=True):
-        numbers = pc.add(pc.multiply(numbers, len(known)), pc.index_in(part, known))
+    for part, category_values in zip(parts, category_parts, strict=True):
+        numbers = pc.add(pc.multiply(numbers, len(category_values)), pc.index_in(part, category_values))
     return numbers

@@ -9,7 +9,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from comity.node.client.column_schemas import PERSONS
+from comity.node.client.column_schemas import PERSON_NAMES
 
 _TELEPHONE: Final = re.compile(
     r"(?<![\w./-])(?:\(?0[1-9]\d{0,4}\)?(?:[ /-]{0,3}\d){6,10}|0[1-9](?:\.\d\d){4}"
@@ -41,7 +41,7 @@ def guess_pii_kind(labels: Sequence[str]) -> str:
     if any(map(_ADDRESS.search, labels)):
         return "postal addresses"
     names = sum(map(_looks_like_person_name, labels))
-    return PERSONS if names >= max(_NAMES_MIN, _NAMES_SHARE * len(labels)) else ""
+    return PERSON_NAMES if names >= max(_NAMES_MIN, _NAMES_SHARE * len(labels)) else ""
 
 
 def _looks_like_person_name(label: str) -> bool:

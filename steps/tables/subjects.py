@@ -17,7 +17,7 @@ NOT_INDEXED: Final = "subjects_not_indexed"
 
 @redact_errors
 def collect_subjects(
-    column: str, names: Sequence[str], rows_of: Callable[[Sequence[str]], Iterable[Table]]
+    column: str, names: Sequence[str], read_columns: Callable[[Sequence[str]], Iterable[Table]]
 ) -> SubjectSet:
     """The distinct subjects of a table with the columns `names`. Rows without a subject are left out.
 
@@ -30,7 +30,7 @@ def collect_subjects(
             NOT_INDEXED, f"{prefix} is missing from the table or is withheld by the permit."
         )
     texts, rows = set[str](), 0
-    for table in rows_of([column]):
+    for table in read_columns([column]):
         rows += table.num_rows
         for value in table.column(column).to_pylist():
             if (text := canonicalize_subject(value)) is None:

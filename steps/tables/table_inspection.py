@@ -19,8 +19,8 @@ from comity.steps.tables.formats import is_spark_batch_frame, is_spark_class, is
 from comity.steps.tables.open_file import AnyPath, iter_named_files
 from comity.steps.tables.parquet_reader import ParquetReader
 
-_PARQUET: Final = b"PAR1"
-_LOGS: Final = ("_delta_log/", "metadata/")
+_PARQUET_MAGIC: Final = b"PAR1"
+_LAKE_METADATA_FOLDERS: Final = ("_delta_log/", "metadata/")
 """Folders of Delta and Iceberg. Their tables also keep files that are no longer a part of the table."""
 
 
@@ -36,10 +36,10 @@ class InspectedTable:
     """
 
     names: Sequence[str]
-    rows: Callable[[], int]
-    parts: Callable[[Sequence[str]], Iterable[Table]]
-    frame: Any = None
-    schemas: Callable[[], Iterable[Any]] | None = None
+    count_rows: Callable[[], int]
+    read_columns: Callable[[Sequence[str]], Iterable[Table]]
+    spark_frame: Any = None
+    get_schemas: Callable[[], Iterable[Any]] | None = None
 
 
 def find_column_names(value: Any) -> list[str] | None:
@@ -74,19 +74,19 @@ def is_columnar_dict(value: Any) -> bool:
 
 
 def _get_row_field_names(row: Any) -> Sequence[str] | None:
-    kind: Any = row.__class__
+    row_type: Any = row.__class__
     if isinstance(row, Mapping):
         return list(map(str, cast("Mapping[object, object]", row)))
-    if dataclasses.is_dataclass(kind):
-        return [*(field.name for field in dataclasses.fields(kind)), *getattr(row, "__dict__", ())]
-    if hasattr(kind, "model_fields"):
+    if dataclasses.is_dataclass(row_type):
+        return [*(field.name for field in dataclasses.fields(row_type)), *getattr(row, "__dict__", ())]
+    if hasattr(row_type, "model_fields"):
         return [name for name, _ in row]
-    return find_column_names(row) if is_table(row) else getattr(kind, "_fields", None)
+    return find_column_names(row) if is_table(row) else getattr(row_type, "_fields", None)
 
 
-def _merge_column_names(several: Iterable[Sequence[str] | None]) -> list[str] | None:
+def _merge_column_names(name_lists: Iterable[Sequence[str] | None]) -> list[str] | None:
     union: dict[str, None] = {}
-    for names in several:
+    for names in name_lists:
         if names is None:
             return None
         union.update(dict.fromkeys(names))
@@ -111,13 +111,15 @@ def inspect_table_value(value: Any) -> InspectedTable | None:
             return (value.reset_index(levels) if levels else value).rename(columns=str)
         return pa.table(value) if is_table(value) or is_batch_reader(value) else pd.DataFrame(value)
 
-    def read_columns(some: Sequence[str]) -> list[Table]:
+    def read_columns(selected: Sequence[str]) -> list[Table]:
         if is_dataset or is_lazy_frame(value):
-            return [value.to_table(list(some)) if is_dataset else pa.table(value.select(some).collect())]
+            return [
+                value.to_table(list(selected)) if is_dataset else pa.table(value.select(selected).collect())
+            ]
         table = load_table()
         if isinstance(table, pd.DataFrame):
-            return [pa.table({name: convert_series_to_arrow(table[name]) for name in some})]
-        return [table.select(some)]
+            return [pa.table({name: convert_series_to_arrow(table[name]) for name in selected})]
+        return [table.select(selected)]
 
     def count_rows() -> int:
         return (
@@ -132,15 +134,18 @@ def inspect_table_value(value: Any) -> InspectedTable | None:
     if is_spark_batch_frame(value):
         return InspectedTable(names, cache(value.count), read_columns, value)
     return InspectedTable(
-        names, count_rows, read_columns, schemas=get_schemas if is_dataset or is_lazy_frame(value) else None
+        names,
+        count_rows,
+        read_columns,
+        get_schemas=get_schemas if is_dataset or is_lazy_frame(value) else None,
     )
 
 
 def attach_row_counter(value: Any) -> tuple[Any, Callable[[], int] | None]:
     """A lazy value for a writer, and a function that counts its rows afterwards; None if the value has no table."""
     if not is_batch_reader(value):
-        seen = inspect_table_value(value)
-        return value, None if seen is None else seen.rows
+        inspected = inspect_table_value(value)
+        return value, None if inspected is None else inspected.count_rows
     sizes = list[int]()
 
     def count_batch(batch: Any) -> Any:
@@ -166,40 +171,40 @@ def inspect_table_path(path: AnyPath, *, csv: bool = True) -> InspectedTable | N
     files: list[tuple[Callable[[Sequence[str]], Table], Sequence[str], dict[str, str]]] = []
     rows, schemas = 0, list[Any]()
     with contextlib.suppress(OSError, pa.ArrowException, ValueError):
-        for below, file in iter_named_files(path):
-            if below.startswith(_LOGS):
+        for relative_name, file in iter_named_files(path):
+            if relative_name.startswith(_LAKE_METADATA_FOLDERS):
                 return None
-            with file.open("rb") as opened:
-                is_parquet = opened.read(len(_PARQUET)) == _PARQUET
-                described = ParquetReader(opened) if is_parquet else None
-            if described is not None:
-                schemas.append(described.footer_schema)
-                columns, count = schemas[-1].names, described.rows
+            with file.open("rb") as stream:
+                is_parquet = stream.read(len(_PARQUET_MAGIC)) == _PARQUET_MAGIC
+                reader = ParquetReader(stream) if is_parquet else None
+            if reader is not None:
+                schemas.append(reader.footer_schema)
+                columns, count = schemas[-1].names, reader.rows
             elif csv and file.suffix.lower() == ".csv":
                 table = _read_csv_columns(file, None)
                 columns, count = table.column_names, table.num_rows
-            elif below and file.name.startswith(("_", ".")):
+            elif relative_name and file.name.startswith(("_", ".")):
                 # Marks and checksums of the writer, such as `_SUCCESS`.
                 continue
             else:
                 return None
             # A folder such as `country=NO` holds the value of a column.
-            keys = dict(part.split("=", 1) for part in below.split("/")[:-1] if "=" in part)
+            keys = dict(part.split("=", 1) for part in relative_name.split("/")[:-1] if "=" in part)
             files.append(
                 (partial(_read_parquet_columns if is_parquet else _read_csv_columns, file), columns, keys)
             )
             rows += count
 
-        def read_columns(wanted: Sequence[str]) -> Iterator[Table]:
-            for read, in_file, keys in files:
-                table = read([name for name in wanted if name in in_file])
-                for name in (name for name in wanted if name in keys and name not in in_file):
+        def read_columns(selected: Sequence[str]) -> Iterator[Table]:
+            for read, file_columns, keys in files:
+                table = read([name for name in selected if name in file_columns])
+                for name in (name for name in selected if name in keys and name not in file_columns):
                     table = table.append_column(name, pa.repeat(keys[name], table.num_rows))
                 yield table
 
         names = _merge_column_names([*columns, *keys] for _, columns, keys in files)
         return (
-            InspectedTable(names or (), lambda: rows, read_columns, schemas=lambda: schemas)
+            InspectedTable(names or (), lambda: rows, read_columns, get_schemas=lambda: schemas)
             if files
             else None
         )
@@ -207,14 +212,14 @@ def inspect_table_path(path: AnyPath, *, csv: bool = True) -> InspectedTable | N
 
 
 def _read_parquet_columns(file: AnyPath, names: Sequence[str]) -> Table:
-    with file.open("rb") as opened:
-        return ParquetReader(opened).read(list(names))
+    with file.open("rb") as stream:
+        return ParquetReader(stream).read(list(names))
 
 
 def _read_csv_columns(file: AnyPath, names: Sequence[str] | None) -> Table:
     from comity.steps.tables.csv_normalization import convert_to_utf8_with_commas
 
-    with file.open("rb") as opened:
-        frame = csv_cells.read_string_frame(convert_to_utf8_with_commas(opened.read()))
+    with file.open("rb") as stream:
+        frame = csv_cells.read_string_frame(convert_to_utf8_with_commas(stream.read()))
     table = pa.table({name: convert_series_to_arrow(frame[name]) for name in frame.columns})
     return table if names is None else table.select(names)

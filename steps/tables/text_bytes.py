@@ -22,7 +22,7 @@ _MARGIN: Final = 32
 _IBAN_CHARS_MIN: Final = 15
 """Norway has the shortest IBANs."""
 _SEPARATOR: Final = ROW_SEPARATOR.encode()
-_LABEL_ENDINGS: Final = np.array([label[-4:] for label in IBAN_LABELS], "S4").view("uint32")
+_LABEL_SUFFIXES: Final = np.array([label[-4:] for label in IBAN_LABELS], "S4").view("uint32")
 _SPACE: Final = ord(" ")
 _TYPOGRAPHIC_LEAD_BYTES: Final = b"\xc2\xe2\xe3\xef"
 """In UTF-8, each character that `normalize_typography` replaces starts with one of these bytes."""
@@ -36,76 +36,80 @@ class TextBytes:
         joined = pc.binary_join(lines, pa.scalar(_SEPARATOR, pa.large_binary()))[0].as_py()
         original = b"".join((_SEPARATOR * _MARGIN, _decode_escapes(joined), _SEPARATOR * _MARGIN))
         self.data = _normalize_utf8_typography(original)
-        self.signs: Any = np.frombuffer(self.data, "uint8")
-        self.digit = _is_in_range(self.signs, "0", "9")
-        self.letter = _is_in_range(self.signs | _SPACE, "a", "z")
+        self.chars: Any = np.frombuffer(self.data, "uint8")
+        self.digit = _is_in_range(self.chars, "0", "9")
+        self.letter = _is_in_range(self.chars | _SPACE, "a", "z")
         self.in_word = self.digit | self.letter
-        self.unicode_hyphen = _build_unicode_hyphen_mask(original, self.signs)
+        self.unicode_hyphen = _build_unicode_hyphen_mask(original, self.chars)
 
     def find_positions(self, *masks: tuple[int, Any]) -> Any:
         """The places at which all masks hold, each at its distance from the place."""
-        end = len(self.signs) - _MARGIN
-        holds = np.ones(end - _MARGIN, bool)
+        end = len(self.chars) - _MARGIN
+        matches = np.ones(end - _MARGIN, bool)
         for distance, mask in masks:
-            holds &= mask[_MARGIN + distance : end + distance]
-        return np.flatnonzero(holds) + _MARGIN
+            matches &= mask[_MARGIN + distance : end + distance]
+        return np.flatnonzero(matches) + _MARGIN
 
     def extract_email_candidates(self) -> Any:
         """The words with an `@`."""
-        places: Any = np.flatnonzero(self.signs == ord("@")) if b"@" in self.data else []
-        return self._extract_words(places, with_groups=False)
+        positions: Any = np.flatnonzero(self.chars == ord("@")) if b"@" in self.data else []
+        return self._extract_words(positions, with_groups=False)
 
     def extract_phone_candidates(self) -> Any:
         """The words with a `+` before a number, with the groups that follow."""
         if b"+" not in self.data:
             return self._extract_words([], with_groups=True)
-        first = _is_in_range(self.signs, "1", "9") | (self.signs == ord("("))
-        plus = np.flatnonzero(self.signs == ord("+"))
-        spaced = plus[(self.signs[plus + 1] == _SPACE) & first[plus + 2]]
-        places = np.sort(np.concatenate([plus[first[plus + 1]], spaced]))
+        first = _is_in_range(self.chars, "1", "9") | (self.chars == ord("("))
+        plus = np.flatnonzero(self.chars == ord("+"))
+        spaced = plus[(self.chars[plus + 1] == _SPACE) & first[plus + 2]]
+        positions = np.sort(np.concatenate([plus[first[plus + 1]], spaced]))
         # The preceding word shows whether a free-standing plus sign is part of a sum.
-        return self._extract_words(places, with_groups=True, joined=np.concatenate([spaced - 1, spaced + 1]))
+        return self._extract_words(
+            positions, with_groups=True, joined=np.concatenate([spaced - 1, spaced + 1])
+        )
 
     def extract_iban_candidates(self) -> Any:
         """Return the words that start with a country code and check digits, with the groups that follow."""
         letter, digit = self.letter, self.digit
         may_precede = ~self.in_word
         may_precede[2:] |= letter[2:] & letter[1:-1] & letter[:-2]
-        places = self.find_positions((-1, may_precede), (0, letter), (1, letter), (2, ~letter), (3, digit))
-        preceding = np.lib.stride_tricks.sliding_window_view(self.signs, 4)[places - 4] | _SPACE
-        places = places[~letter[places - 1] | np.isin(preceding.ravel().view("uint32"), _LABEL_ENDINGS)]
-        is_in_path = (self.signs[places - 1] == ord("/")) & (self.signs[places + 4] == ord("/"))
-        places = places[~is_in_path]
-        is_capital, in_word = self.signs[places] <= ord("Z"), self.in_word
-        is_grouped = ~in_word[places + 5] & in_word[places + 9] & ~in_word[places + 10]
-        places = places[digit[places + 2] | (digit[places + 4] & (is_capital | is_grouped))]
+        positions = self.find_positions((-1, may_precede), (0, letter), (1, letter), (2, ~letter), (3, digit))
+        preceding = np.lib.stride_tricks.sliding_window_view(self.chars, 4)[positions - 4] | _SPACE
+        positions = positions[
+            ~letter[positions - 1] | np.isin(preceding.ravel().view("uint32"), _LABEL_SUFFIXES)
+        ]
+        is_in_path = (self.chars[positions - 1] == ord("/")) & (self.chars[positions + 4] == ord("/"))
+        positions = positions[~is_in_path]
+        is_capital, in_word = self.chars[positions] <= ord("Z"), self.in_word
+        is_grouped = ~in_word[positions + 5] & in_word[positions + 9] & ~in_word[positions + 10]
+        positions = positions[digit[positions + 2] | (digit[positions + 4] & (is_capital | is_grouped))]
         for distance in range(len("DE"), _IBAN_CHARS_MIN):
-            signs = self.signs[places + distance]
-            places = places[
-                self.in_word[places + distance] | _is_whitespace(signs) | _is_in_range(signs, "-", "/")
+            chars = self.chars[positions + distance]
+            positions = positions[
+                self.in_word[positions + distance] | _is_whitespace(chars) | _is_in_range(chars, "-", "/")
             ]
-        return self._extract_words(places, with_groups=True, joined=places + len("DE"), multiline=True)
+        return self._extract_words(positions, with_groups=True, joined=positions + len("DE"), multiline=True)
 
     def _extract_words(
-        self, places: Any, *, with_groups: bool, joined: Any = None, multiline: bool = False
+        self, positions: Any, *, with_groups: bool, joined: Any = None, multiline: bool = False
     ) -> Any:
         """Return the words at some positions, as an Arrow array.
 
         A space ends a word, unless its position is in `joined` or, `with_groups`, at most 11 bytes after a digit.
         With `multiline`, line breaks and tabs can separate groups too.
         """
-        if not len(places):
+        if not len(positions):
             return pa.array([], pa.large_binary())
-        is_end = (self.signs <= _SPACE) | (self.signs == ord('"'))
+        is_end = (self.chars <= _SPACE) | (self.chars == ord('"'))
         if with_groups:
             is_near = self.digit.copy()
             for distance in (1, 2, 4, 4):
                 is_near[distance:] = is_near[distance:] | is_near[:-distance]
-            is_end &= ~(is_near & (_is_whitespace(self.signs) if multiline else self.signs == _SPACE))
+            is_end &= ~(is_near & (_is_whitespace(self.chars) if multiline else self.chars == _SPACE))
         if joined is not None:
-            is_end[joined] &= self.signs[joined] != _SPACE
+            is_end[joined] &= self.chars[joined] != _SPACE
         ends: Any = np.flatnonzero(is_end)
-        after: Any = ends.searchsorted(places)
+        after: Any = ends.searchsorted(positions)
         after = after[np.diff(after, prepend=0) > 0]
         bounds = np.column_stack([ends[after - 1] + 1, ends[after]]).astype("int64").ravel()
         buffers = [None, pa.py_buffer(bounds), pa.py_buffer(self.data)]
@@ -113,12 +117,12 @@ class TextBytes:
         return with_gaps.take(np.arange(0, len(bounds), 2))
 
 
-def _is_in_range(signs: Any, first: str, last: str) -> Any:
-    return signs - np.uint8(ord(first)) <= ord(last) - ord(first)
+def _is_in_range(chars: Any, first: str, last: str) -> Any:
+    return chars - np.uint8(ord(first)) <= ord(last) - ord(first)
 
 
-def _is_whitespace(signs: Any) -> Any:
-    return (signs == _SPACE) | _is_in_range(signs, "\t", "\r")
+def _is_whitespace(chars: Any) -> Any:
+    return (chars == _SPACE) | _is_in_range(chars, "\t", "\r")
 
 
 def _build_unicode_hyphen_mask(original: bytes, normalized: Any) -> Any:

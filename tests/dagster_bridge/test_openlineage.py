@@ -50,7 +50,7 @@ async def sending(place: Path) -> AsyncGenerator[tuple[RunningHouse, Receiver]]:
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comity.node.notify.lineage_sender.LOOK_EVERY_S", 0.05)
+    monkeypatch.setattr("comity.node.notify.lineage_sender.POLL_INTERVAL_S", 0.05)
 
 
 @pytest.mark.slow

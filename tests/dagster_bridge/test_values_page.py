@@ -61,7 +61,7 @@ def permit(obliges: str, columns: list[str], *, names_columns: bool = True) -> P
         context=ContextFacts(purpose="care", tier=1, fresh=False, weight=1, ticket=False),
         data_classes=("outgoing",),
         columns=tuple(ColumnFacts(name, CLASSES.get(name, "plain")) for name in columns),
-        names_columns=names_columns,
+        resolves_column_names=names_columns,
     )
     terms = [
         CodedReason(each.code, dict(each.parameters))

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.dev.lifeline import END_S, build_lifeline_command, signal_process_group
+from comity.node.dev.lifeline import GRACE_PERIOD_S, build_lifeline_command, signal_process_group
 from comity.node.dev.processes import ChildProcess, ChildProcessFailedError
 from demo_main.accounts import Account, choose_accounts, may_read
 from demo_main.processes import DemoError, Supervisor
@@ -27,7 +27,7 @@ FAMILY = "trap '' TERM; sleep 600 & echo $!; wait"
 
 @pytest.fixture
 def supervisor(monkeypatch: pytest.MonkeyPatch) -> Iterator[Supervisor]:
-    monkeypatch.setattr("comity.node.dev.processes.END_S", 0.1)
+    monkeypatch.setattr("comity.node.dev.processes.GRACE_PERIOD_S", 0.1)
     supervisor = Supervisor()
     yield supervisor
     supervisor.end_all()
@@ -38,10 +38,10 @@ def start(supervisor: Supervisor, folder: Path, script: str) -> ChildProcess:
     return supervisor.start("a shell", argv, Account(), ENV, folder, folder / "log", speaks=True)
 
 
-def wait_for_end(pid: int, within_s: float = 3 * END_S) -> None:
+def wait_for_end(pid: int, within_s: float = 3 * GRACE_PERIOD_S) -> None:
     """Wait until a process that is not ours has ended.
 
-    A shell that is about to start another program can lose SIGINT. It is killed after `END_S`.
+    A shell that is about to start another program can lose SIGINT. It is killed after `GRACE_PERIOD_S`.
     """
     try:
         handle = os.pidfd_open(pid)

@@ -67,7 +67,7 @@ def made(
     world: World, member: Organization, asset: str, inputs: tuple[bytes, ...] = (), **more: Any
 ) -> SignedRecord:
     _, tracked = ask(world, member, asset, inputs, **more)
-    assert tracked.standing == "permitted", (tracked.causes, tracked.needs)
+    assert tracked.status == "permitted", (tracked.causes, tracked.needs)
     return member.actuate(tracked.permit.record)
 
 
@@ -98,7 +98,7 @@ def tell_of_officer(world: World, who: str, asset: str) -> None:
 
 def pooled(world: World, inputs: tuple[bytes, ...]) -> SignedRecord:
     intent, tracked = ask(world, world[INSTITUTE], "pooled", inputs)
-    assert tracked.standing == "deferred"
+    assert tracked.status == "deferred"
     assert [need.parameters for need in tracked.needs] == [{"class": "data-protection-officer"}]
     again = approved(world, intent, "officer/4d11")
     assert again.standing == "permitted", (again.causes, again.needs)
@@ -130,13 +130,13 @@ def test_released_is_restricted(world: World) -> None:
 
 def test_nothing_is_released_that_nobody_has_asked_for(world: World) -> None:
     _, tracked = ask(world, world[NORTH], "released")
-    assert tracked.standing == "refused"
+    assert tracked.status == "refused"
     assert "nobody_asked" in {cause.code for cause in tracked.causes}
 
 
 def test_health_data_stays_home(world: World) -> None:
     _, tracked = ask(world, world[INSTITUTE], "enrolment", crossings=(crossing(SOUTH, **PATIENTS),))
-    assert tracked.standing == "refused"
+    assert tracked.status == "refused"
     assert {cause.code for cause in tracked.causes} == {"health_data_leaves_home"}
 
 
@@ -190,7 +190,7 @@ def test_an_agent_stays_inside_its_delegation(world: World) -> None:
 
     assert as_agent("drafts/events").standing == "permitted"
     tracked = as_agent("survival")
-    assert tracked.standing == "refused"
+    assert tracked.status == "refused"
     assert [(c.code, c.parameters["bound"]) for c in tracked.causes] == [("credential_bound", "assets")]
 
 
@@ -198,24 +198,24 @@ def test_an_agent_stays_inside_its_delegation(world: World) -> None:
 def test_one_member_down_decides_and_a_live_owner_down_defers(world: World) -> None:
     inputs = released(world)
     _, tracked = ask(world, world[INSTITUTE], "enrolment", inputs, down=(BOARD,))
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
     _, tracked = ask(world, world[INSTITUTE], "enrolment", inputs, down=(NORTH,), run="run-2")
-    assert tracked.standing == "deferred"
+    assert tracked.status == "deferred"
     assert [(need.code, need.parameters) for need in tracked.needs] == [("consent", {"member": NORTH})]
     _, tracked = ask(world, world[INSTITUTE], "enrolment", inputs, down=(SOUTH,), run="run-3")
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
 
 
 def test_outcomes_wait_for_a_review_by_the_clinic(world: World) -> None:
     _, tracked = ask(world, world[INSTITUTE], "outcomes", released(world)[1:])
-    assert tracked.standing == "deferred"
+    assert tracked.status == "deferred"
     assert [(need.code, need.parameters) for need in tracked.needs] == [("code_review", {"member": SOUTH})]
 
 
 def test_without_a_measured_context_nothing_is_made(world: World) -> None:
     intent = world[NORTH].intent("follow_up", purpose=STUDY)
     tracked = world.decide(intent)
-    assert tracked.standing == "deferred"
+    assert tracked.status == "deferred"
     assert [need.code for need in tracked.needs] == ["tier"]
 
 

@@ -10,10 +10,10 @@ import trio
 from comity.gossip import handshake_rates
 from comity.gossip.addresses import parse_address
 from comity.gossip.handshake_rates import (
+    ATTEMPTS_MAX,
     HANDSHAKES_BURST,
     HANDSHAKES_PER_S,
     SOURCES_MAX,
-    TRIES_MAX,
     HandshakeRateLimiter,
 )
 from comity.gossip.invitees import derive_invitee_key
@@ -34,7 +34,7 @@ def test_a_flood_from_many_addresses_uses_up_only_its_own_rate() -> None:
     gate.record_member_address("127.0.0.1")
     admitted = 0
     for now in range(10):  # noqa: B007  the gate reads it
-        admitted += sum(gate.try_admit_connection(source) for source in MANY * TRIES_MAX)
+        admitted += sum(gate.try_admit_connection(source) for source in MANY * ATTEMPTS_MAX)
         assert gate.try_admit_connection("127.0.0.1")
     assert admitted <= 2 * (HANDSHAKES_BURST + 9 * HANDSHAKES_PER_S)
     assert gate.try_admit_connection("127.0.0.2")
@@ -44,13 +44,14 @@ def test_a_flood_from_many_addresses_uses_up_only_its_own_rate() -> None:
 def test_the_gate_remembers_a_bounded_number_of_addresses_and_a_network_of_ipv6_is_one() -> None:
     gate = HandshakeRateLimiter(lambda: 0.0)
     assert (
-        sum(gate.try_admit_connection(f"2001:db8::{n:x}") for n in range(100)) == TRIES_MAX + HANDSHAKES_BURST
+        sum(gate.try_admit_connection(f"2001:db8::{n:x}") for n in range(100))
+        == ATTEMPTS_MAX + HANDSHAKES_BURST
     )
     for number in range(SOURCES_MAX + 1):
         gate.try_admit_connection(f"2001:db8:{number:x}::1")
         gate.record_member_address(f"2001:db9:{number:x}::1")
-    assert len(gate._tries) <= SOURCES_MAX
-    assert len(gate._members) == handshake_rates.PEERS_MAX
+    assert len(gate._attempts) <= SOURCES_MAX
+    assert len(gate._member_limiters) == handshake_rates.PEERS_MAX
 
 
 @pytest.mark.slow
@@ -72,7 +73,9 @@ async def test_a_member_and_a_guest_get_in_during_a_flood_of_handshakes(nursery:
             assert await ask(b"here", timeout_s=DEADLINE_S) == b"here"
         await south.sees(north)
         flooding.cancel_scope.cancel()
-    assert 0 < flood.served <= TRIES_MAX + HANDSHAKES_BURST + HANDSHAKES_PER_S * (trio.current_time() - began)
+    assert (
+        0 < flood.served <= ATTEMPTS_MAX + HANDSHAKES_BURST + HANDSHAKES_PER_S * (trio.current_time() - began)
+    )
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from comity.gossip.gossip import (
     BURST,
-    HEARD_MAX,
+    UNREAD_MESSAGES_MAX,
     GossipInbox,
     RateLimiter,
     compute_accepted_message_rate,
@@ -91,11 +91,11 @@ def test_who_does_not_listen_loses_the_newest() -> None:
     listener = GossipInbox()
     listener.deliver_message("a", b"before anybody listens")
     channel = listener.subscribe_to_messages()
-    for number in range(HEARD_MAX + 3):
+    for number in range(UNREAD_MESSAGES_MAX + 3):
         listener.deliver_message("a", b"%d" % number)
     assert listener.dropped == 3
-    assert [channel.receive_nowait().payload for _ in range(HEARD_MAX)] == [
-        b"%d" % n for n in range(HEARD_MAX)
+    assert [channel.receive_nowait().payload for _ in range(UNREAD_MESSAGES_MAX)] == [
+        b"%d" % n for n in range(UNREAD_MESSAGES_MAX)
     ]
     with pytest.raises(trio.WouldBlock):
         channel.receive_nowait()

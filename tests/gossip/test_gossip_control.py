@@ -11,7 +11,7 @@ from libp2p.peer.id import ID
 from libp2p.pubsub.pb import rpc_pb2
 
 from comity.gossip import libp2p_gossip
-from comity.gossip.libp2p_gossip import IDS_MAX, NAMED_MAX, PARTS_MAX
+from comity.gossip.libp2p_gossip import ADVERTISED_IDS_MAX, CONTROL_ENTRIES_MAX, IDS_MAX
 from comity.gossip.libp2p_host import derive_peer_id
 from ears import TOPIC, echo, port
 from roads import DEADLINE_S, Road, key_of
@@ -108,25 +108,25 @@ async def test_one_peer_is_forwarded_so_many(router: Router) -> None:
 
 
 async def test_of_what_a_peer_announces_so_much_is_asked_for(router: Router) -> None:
-    ids = [number.to_bytes(46, "big") for number in range(2 * NAMED_MAX)]
+    ids = [number.to_bytes(46, "big") for number in range(2 * ADVERTISED_IDS_MAX)]
     await router.hears(ihave(*[each for each in ids for _ in range(2)]))
     assert len(router.wanted) == len(set(router.wanted)) == IDS_MAX
     assert {to for to, _ in router.said} == {LIAR}
 
 
 async def test_what_is_known_hides_nothing_that_is_lacking(router: Router) -> None:
-    ids = [number.to_bytes(46, "big") for number in range(NAMED_MAX + 1)]
-    for message_id in ids[: NAMED_MAX - 1]:
+    ids = [number.to_bytes(46, "big") for number in range(ADVERTISED_IDS_MAX + 1)]
+    for message_id in ids[: ADVERTISED_IDS_MAX - 1]:
         router.router.pubsub.seen_messages.add(message_id)
     await router.hears(ihave(*ids))
-    assert router.wanted == [ids[NAMED_MAX - 1]]
+    assert router.wanted == [ids[ADVERTISED_IDS_MAX - 1]]
 
 
 async def test_parts_without_end_are_not_looked_at(router: Router) -> None:
     other = rpc_pb2.ControlMessage(
-        ihave=[rpc_pb2.ControlIHave(topicID="other")] * PARTS_MAX,
-        graft=[rpc_pb2.ControlGraft(topicID="other")] * PARTS_MAX,
-        prune=[rpc_pb2.ControlPrune(topicID="other")] * PARTS_MAX,
+        ihave=[rpc_pb2.ControlIHave(topicID="other")] * CONTROL_ENTRIES_MAX,
+        graft=[rpc_pb2.ControlGraft(topicID="other")] * CONTROL_ENTRIES_MAX,
+        prune=[rpc_pb2.ControlPrune(topicID="other")] * CONTROL_ENTRIES_MAX,
     )
     other.MergeFrom(ihave(b"i" * 46))
     other.graft.add(topicID=TOPIC)

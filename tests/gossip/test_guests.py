@@ -18,7 +18,7 @@ from comity.gossip.libp2p_host import (
     derive_peer_id,
     run_host,
 )
-from comity.gossip.libp2p_invitees import GUEST_CONNECTIONS_MAX, GUESTS_PER_PEER_MAX, connect_to_inviter
+from comity.gossip.libp2p_invitees import INVITEE_CONNECTIONS_MAX, INVITEES_PER_PEER_MAX, connect_to_inviter
 from comity.gossip.transport import ConnectionFault
 from comity.protocol.errors import TransportError
 from comity.protocol.limits import FRAME_BYTES_MAX
@@ -88,7 +88,7 @@ only_relayed = pytest.mark.parametrize("invitation", ["relayed"], indirect=True)
 async def test_a_guest_is_answered_until_the_invitation_ends(
     invitation: Invitation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(libp2p_invitees, "GUEST_TURNS_PER_S", 10_000)
+    monkeypatch.setattr(libp2p_invitees, "INVITEE_MESSAGES_PER_S", 10_000)
     large = bytes(range(256)) * 5_000
     async with invitation.visit() as ask:
         assert await ask(large, timeout_s=DEADLINE_S) == large[::-1]
@@ -129,7 +129,7 @@ async def test_a_guest_has_few_connections_one_pace_and_messages_of_bounded_leng
         libp2p_invitees._InviteeClient(
             SEED, [key_of("north")], invitation.north.peer.addresses, trio.open_tcp_stream
         )
-        for _ in range(GUEST_CONNECTIONS_MAX + 1)
+        for _ in range(INVITEE_CONNECTIONS_MAX + 1)
     ]
     oldest, *_, newest = [await guest.open_connection() for guest in guests]
     began = trio.current_time()
@@ -137,7 +137,10 @@ async def test_a_guest_has_few_connections_one_pace_and_messages_of_bounded_leng
         for guest in guests[1:] * 3:
             nursery.start_soon(lambda guest=guest: guest.send_request(b"a", timeout_s=DEADLINE_S))
     # Load can only make this longer.
-    assert trio.current_time() - began >= 2 * 3 * GUEST_CONNECTIONS_MAX / libp2p_invitees.GUEST_TURNS_PER_S
+    assert (
+        trio.current_time() - began
+        >= 2 * 3 * INVITEE_CONNECTIONS_MAX / libp2p_invitees.INVITEE_MESSAGES_PER_S
+    )
     await newest.write((FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
     for pipe in (oldest, newest):
         with trio.fail_after(DEADLINE_S), pytest.raises(TransportError):
@@ -151,21 +154,21 @@ async def test_a_guest_has_few_connections_one_pace_and_messages_of_bounded_leng
 async def test_a_relay_admits_few_guests_of_a_member_and_only_while_it_is_connected(
     invitation: Invitation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(libp2p_invitees, "ADMIT_AGAIN_S", 0.1)
+    monkeypatch.setattr(libp2p_invitees, "ADMIT_RETRY_DELAY_S", 0.1)
     north, south = invitation.north, invitation.south
     south.transport.set_peers([])
     await invitation.until(ConnectionFault.TURNED_AWAY)
     south.transport.set_peers([north.peer])
     await invitation.until(None)
-    further = [await invitation.expect(seed_of(f"guest {n}")) for n in range(GUESTS_PER_PEER_MAX)]
-    assert further == [True] * (GUESTS_PER_PEER_MAX - 1) + [False]
+    further = [await invitation.expect(seed_of(f"guest {n}")) for n in range(INVITEES_PER_PEER_MAX)]
+    assert further == [True] * (INVITEES_PER_PEER_MAX - 1) + [False]
 
 
 @only_relayed
 async def test_a_handshake_without_an_end_is_cut_behind_a_relay(
     invitation: Invitation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(libp2p_invitees, "GUEST_TURNS_PER_S", 10_000)
+    monkeypatch.setattr(libp2p_invitees, "INVITEE_MESSAGES_PER_S", 10_000)
     south, answers = invitation.south, b""
     guest = libp2p_invitees._InviteeClient(SEED, [south.key], south.peer.addresses, trio.open_tcp_stream)
     pipe = await guest.open_connection()

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from comity.gossip import libp2p_files, libp2p_transport
-from comity.gossip.libp2p_files import FILES, WINDOW_BYTES_MIN
+from comity.gossip.libp2p_files import FILES_PROTOCOL, WINDOW_BYTES_MIN
 from comity.gossip.libp2p_host import derive_peer_id
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.gossip.transport import (
@@ -34,7 +34,7 @@ SHORT_S = 0.7
 
 @pytest.fixture(autouse=True)
 def short_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(libp2p_transport, "TURN_S", 0.1)
+    monkeypatch.setattr(libp2p_transport, "DIAL_HEAD_START_S", 0.1)
     monkeypatch.setattr(libp2p_transport, "DIRECT_FIRST_S", 0.02)
 
 
@@ -227,7 +227,7 @@ async def test_streams_that_end_in_the_middle_of_an_answer_keep_the_connection(
             transfer.start_soon(fails, RequestFailureReason.CLOSED, _fetch_for_ever(north, south))
             for _ in range(rng.randrange(200)):
                 await trio.lowlevel.checkpoint()
-            south.transport._contacts[north.name].sending_files[is_relayed].cancel()
+            south.transport._peer_states[north.name].file_server_scopes[is_relayed].cancel()
         assert await north.request_cosignature(south, b"vote") == b"vote"
     assert all(event.up for event in drain(events))
 
@@ -257,7 +257,7 @@ async def test_a_peer_that_restarts_closes_the_request_and_answers_the_next(nois
 
 async def test_an_earlier_release_is_unsupported(noise: Road) -> None:
     north, south = await noise.pair(echo, echo)
-    south.transport._host.remove_stream_handler(FILES)
+    south.transport._host.remove_stream_handler(FILES_PROTOCOL)
     await fails(RequestFailureReason.UNSUPPORTED, fetch(north, south))
     assert await north.request_cosignature(south, b"vote") == b"vote"
 

@@ -18,7 +18,7 @@ from libp2p.utils import encode_varint_prefixed
 
 from comity.gossip import libp2p_admission, libp2p_gossip
 from comity.gossip.gossip import BURST, compute_accepted_message_rate
-from comity.gossip.libp2p_admission import FORWARDED_BURST, SEEN_NS
+from comity.gossip.libp2p_admission import FORWARDED_BURST, SEEN_TTL_NS
 from comity.gossip.libp2p_gossip import RPC_BYTES_MAX, OneTopicRouter
 from comity.gossip.libp2p_host import translate_libp2p_errors
 from comity.gossip.libp2p_transport import Libp2pTransport
@@ -285,7 +285,7 @@ async def test_old_messages_said_again_cost_their_author_nothing(
 ) -> None:
     """A liar has recorded what an honest node has said for an hour, and GossipSub has forgotten it."""
     south, liar, ear, stream = await beside_a_liar(noise, nursery)
-    await say(stream, signed_by("liar", NANOSECONDS + SEEN_NS, data=b"new"))
+    await say(stream, signed_by("liar", NANOSECONDS + SEEN_TTL_NS, data=b"new"))
     await ear.hears(b"new")
     for number in range(2 * BURST):
         await say(stream, signed_by("liar", NANOSECONDS - number, data=b"old"))
@@ -353,8 +353,8 @@ async def test_peers_named_in_a_prune_are_not_dialled(noise: Road, nursery: trio
 async def test_gossip_that_fails_begins_again_and_takes_nothing_with_it(
     noise: Road, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(libp2p_gossip, "AGAIN_S", 0.1)
-    monkeypatch.setattr(libp2p_gossip, "MEET_AGAIN_S", 0.5)
+    monkeypatch.setattr(libp2p_gossip, "RESTART_DELAY_S", 0.1)
+    monkeypatch.setattr(libp2p_gossip, "PEER_RETRY_INTERVAL_S", 0.5)
     failed: list[str] = []
     beat = OneTopicRouter.mesh_heartbeat
 

@@ -19,8 +19,14 @@ from libp2p.network.connection.exceptions import RawConnError
 
 from comity.gossip import libp2p_host, libp2p_relay, libp2p_transport
 from comity.gossip.libp2p_host import BufferedSocket, MuxedByteStream, derive_peer_id
-from comity.gossip.libp2p_relay import RELAY, RELAYED, Circuit, get_direct_connection, open_stream
-from comity.gossip.libp2p_transport import RIVALRIES_MIN, Libp2pTransport
+from comity.gossip.libp2p_relay import (
+    RELAY_PROTOCOL,
+    RELAYED_PROTOCOL,
+    Circuit,
+    get_direct_connection,
+    open_stream,
+)
+from comity.gossip.libp2p_transport import TAKEOVERS_MIN, Libp2pTransport
 from comity.gossip.transport import Peer, RequestError
 from comity.protocol.errors import TransportError
 from comity.protocol.limits import FRAME_BYTES_MAX
@@ -49,7 +55,7 @@ trio.run(main)
 
 @pytest.fixture(autouse=True)
 def short_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(libp2p_transport, "TURN_S", 0.1)
+    monkeypatch.setattr(libp2p_transport, "DIAL_HEAD_START_S", 0.1)
     monkeypatch.setattr(libp2p_transport, "DIRECT_FIRST_S", 0.02)
 
 
@@ -108,7 +114,7 @@ def meddle(monkeypatch: pytest.MonkeyPatch, change: Callable[[bytes], bytes]) ->
 
 
 async def asks(
-    asker: Site, other: Site, named: Site, *, protocol: TProtocol = RELAY
+    asker: Site, other: Site, named: Site, *, protocol: TProtocol = RELAY_PROTOCOL
 ) -> MuxedByteStream | None:
     """Name a peer on a new stream. Returns the stream if a handshake begins on it."""
     swarm, other_id = inside(asker)._swarm, derive_peer_id(other.key)
@@ -161,7 +167,7 @@ async def test_a_changed_byte_ends_the_circuit_and_is_no_fault_of_the_peer(
 ) -> None:
     meddle(monkeypatch, lambda data: data[:-1] + bytes([data[-1] ^ 1]) if len(data) > 2_000 else data)
     # Silence must not be the reason for which the circuit ends.
-    monkeypatch.setattr(libp2p_relay, "BEAT_S", 2 * PATIENCE_S)
+    monkeypatch.setattr(libp2p_relay, "TICK_S", 2 * PATIENCE_S)
     received: list[bytes] = []
 
     async def note(_peer: str, payload: bytes) -> bytes:
@@ -169,7 +175,7 @@ async def test_a_changed_byte_ends_the_circuit_and_is_no_fault_of_the_peer(
         return payload
 
     north, south, hub = await three(noise, note)
-    for _ in range(RIVALRIES_MIN + 1):
+    for _ in range(TAKEOVERS_MIN + 1):
         await through(hub.name, north, south)
         with pytest.raises(RequestError, match="closed"):
             await north.request_cosignature(south, bytes(3_000), PATIENCE_S)
@@ -191,20 +197,20 @@ async def test_a_message_added_inside_a_frame_ends_the_circuit(
         await write(self, data + b"\x00\x20" + bytes(32) if len(data) == 2 + 0xFFFF else data)
 
     monkeypatch.setattr(Circuit, "write", with_addition)
-    monkeypatch.setattr(libp2p_relay, "BEAT_S", 2 * PATIENCE_S)
+    monkeypatch.setattr(libp2p_relay, "TICK_S", 2 * PATIENCE_S)
     north, south, _ = await three(noise)
-    circuits = tuple(inside(south)._shared.circuits._held.values())
+    circuits = tuple(inside(south)._shared.circuits._circuits.values())
     with pytest.raises(RequestError, match="closed"):
         # The last twelve bytes, as many as a header has, travel in a second Noise message.
         await north.request_cosignature(south, bytes(65_508), PATIENCE_S)
-    await until(lambda: any(each.ended for each in circuits))
+    await until(lambda: any(each.is_terminated for each in circuits))
 
 
 @pytest.mark.quick
 async def test_a_relay_cannot_pose_as_a_peer(noise: Road) -> None:
     north, south, hub = await three(noise)
     swarm = inside(hub)._swarm
-    stream = await open_stream(get_direct_connection(swarm, derive_peer_id(north.key)), [RELAYED])
+    stream = await open_stream(get_direct_connection(swarm, derive_peer_id(north.key)), [RELAYED_PROTOCOL])
     async with Circuit(stream).run_until_terminated() as circuit:
         await circuit.write(derive_peer_id(south.key).to_bytes())
         await circuit.perform_handshake(swarm, derive_peer_id(north.key), initiator=True)
@@ -217,7 +223,7 @@ async def test_a_relay_that_drops_traffic_or_stops_is_replaced(
 ) -> None:
     drops = trio.Event()
     meddle(monkeypatch, lambda data: b"" if drops.is_set() else data)
-    monkeypatch.setattr(libp2p_relay, "BEAT_S", 0.1)
+    monkeypatch.setattr(libp2p_relay, "TICK_S", 0.1)
     # No pause ends by itself, so each change must wake the right task.
     monkeypatch.setattr(libp2p_transport, "PAUSE_S_MIN", 4 * PATIENCE_S)
     monkeypatch.setattr(libp2p_transport, "PAUSE_S_MAX", 4 * PATIENCE_S)
@@ -238,7 +244,7 @@ async def test_a_relay_that_drops_traffic_or_stops_is_replaced(
 
 
 async def test_a_frozen_relay_is_replaced(noise: Road, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(libp2p_relay, "BEAT_S", 0.2)
+    monkeypatch.setattr(libp2p_relay, "TICK_S", 0.2)
     north, south, second = [await noise.start(name, echo) for name in ("north", "south", "second")]
     ends = [word for end in (north, south) for word in (end.name, end.key.hex())]
     command = [sys.executable, "-P", "-c", RELAY_PROCESS, seed_of("hub").hex(), *ends]
@@ -263,11 +269,11 @@ async def test_a_frozen_relay_is_replaced(noise: Road, monkeypatch: pytest.Monke
 async def test_a_silent_address_is_passed_and_a_working_one_is_preferred(
     noise: Road, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(libp2p_relay, "LINGER_BEATS", 1_000)
+    monkeypatch.setattr(libp2p_relay, "LINGER_TICKS", 1_000)
     # Both ends ask for a circuit at once, so the direct connection is their third.
-    monkeypatch.setattr(libp2p_transport, "TURN_S", 0.0)
+    monkeypatch.setattr(libp2p_transport, "DIAL_HEAD_START_S", 0.0)
     # The dial of the silent address never ends by itself.
-    monkeypatch.setattr(libp2p_transport, "DIAL_S", 2 * PATIENCE_S)
+    monkeypatch.setattr(libp2p_transport, "DIAL_TIMEOUT_S", 2 * PATIENCE_S)
     may_answer = trio.Event()
 
     async def slow(_peer: str, payload: bytes) -> bytes:
@@ -291,8 +297,8 @@ async def test_a_silent_address_is_passed_and_a_working_one_is_preferred(
                 )
             )
             may_answer.set()
-    monkeypatch.setattr(libp2p_relay, "LINGER_BEATS", 1)
-    await until(lambda: not inside(hub)._shared.circuits._held)
+    monkeypatch.setattr(libp2p_relay, "LINGER_TICKS", 1)
+    await until(lambda: not inside(hub)._shared.circuits._circuits)
     assert all(event.up for event in drain(events))
 
 
@@ -310,7 +316,7 @@ async def test_a_relay_serves_only_two_members_of_one_coalition(noise: Road, nur
     assert await asks(north, hub, north) is None
     # A stream on a circuit is neither relayed nor taken for a relay's.
     assert await asks(north, south, hub) is None
-    assert await asks(north, south, hub, protocol=RELAYED) is None
+    assert await asks(north, south, hub, protocol=RELAYED_PROTOCOL) is None
     hub.transport.set_peers([hidden(north), replace(hidden(south), in_force=False)])
     await until(lambda: not north.transport.get_relayed_peers() and not south.transport.get_relayed_peers())
     assert await asks(north, hub, south) is None
@@ -352,10 +358,12 @@ async def test_a_stalled_circuit_holds_up_no_other(noise: Road, monkeypatch: pyt
     introduce([north, south, west], hub)
     await through(hub.name, north, south, west)
     # West accepts circuits, and reads nothing.
-    inside(west)._host.set_stream_handler(RELAYED, never_read)
+    inside(west)._host.set_stream_handler(RELAYED_PROTOCOL, never_read)
     monkeypatch.setattr(libp2p_transport, "RELAYS_TRIED_MAX", 0)
     pipe = MuxedByteStream(
-        await open_stream(get_direct_connection(inside(north)._swarm, derive_peer_id(hub.key)), [RELAY])
+        await open_stream(
+            get_direct_connection(inside(north)._swarm, derive_peer_id(hub.key)), [RELAY_PROTOCOL]
+        )
     )
     await pipe.write(derive_peer_id(west.key).to_bytes())
     written = trio.Event()
@@ -376,10 +384,10 @@ async def test_a_stalled_circuit_holds_up_no_other(noise: Road, monkeypatch: pyt
 
 async def test_a_peer_that_ignores_a_window_is_disconnected(noise: Road) -> None:
     north, south = await noise.pair(echo, echo)
-    inside(south)._host.set_stream_handler(RELAY, never_read)
+    inside(south)._host.set_stream_handler(RELAY_PROTOCOL, never_read)
     conn = get_direct_connection(inside(north)._swarm, derive_peer_id(south.key))
     assert conn is not None
-    pipe = MuxedByteStream(await open_stream(conn, [RELAY]))
+    pipe = MuxedByteStream(await open_stream(conn, [RELAY_PROTOCOL]))
     pipe._muxed.send_window = FRAME_BYTES_MAX
     with suppress(TransportError):
         await pipe.write(bytes(FRAME_BYTES_MAX))

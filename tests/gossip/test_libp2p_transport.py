@@ -31,7 +31,7 @@ from comity.gossip.libp2p_host import (
     run_host,
     translate_libp2p_errors,
 )
-from comity.gossip.libp2p_transport import PAUSE_S_MAX, PAUSE_S_MIN, PROTOCOL, Libp2pTransport
+from comity.gossip.libp2p_transport import LEGACY_REQUEST_PROTOCOL, PAUSE_S_MAX, PAUSE_S_MIN, Libp2pTransport
 from comity.gossip.streams import SILENT_TIMEOUTS_MAX
 from comity.gossip.transport import Peer, RequestError, RequestFailureReason
 from comity.protocol.errors import ConfigError, TransportError
@@ -89,7 +89,7 @@ class Bare:
         with trio.fail_after(DEADLINE_S):
             await self.swarm.dial(site.peer.addresses[0], derive_peer_id(site.key))
 
-    async def stream(self, site: Site, protocol: TProtocol = PROTOCOL) -> INetStream:
+    async def stream(self, site: Site, protocol: TProtocol = LEGACY_REQUEST_PROTOCOL) -> INetStream:
         with trio.fail_after(DEADLINE_S):
             return await self.host.new_stream(derive_peer_id(site.key), [protocol])
 
@@ -255,7 +255,7 @@ async def test_a_peer_that_connects_ends_the_pause(
 ) -> None:
     monkeypatch.setattr(libp2p_transport, "PAUSE_S_MIN", 60.0)
     monkeypatch.setattr(libp2p_transport, "PAUSE_S_MAX", 60.0)
-    monkeypatch.setattr(libp2p_transport, "TURN_S", 0.0)
+    monkeypatch.setattr(libp2p_transport, "DIAL_HEAD_START_S", 0.0)
     outer = await noise.start("north", echo)
     outer.transport.set_peers([Peer(name_of("south"), key_of("south"))])
     await trio.testing.wait_all_tasks_blocked(0.01)
@@ -367,7 +367,7 @@ async def test_a_peer_has_no_more_streams_than_allowed(bare: Bare, north: Site) 
     await wait_while(
         lambda: swarm_of(north)._streams[derive_peer_id(key_of("visitor"))] == STREAMS_PER_PEER_MAX
     )
-    assert (await bare.stream(north)).get_protocol() == PROTOCOL
+    assert (await bare.stream(north)).get_protocol() == LEGACY_REQUEST_PROTOCOL
 
 
 async def test_a_second_stream_takes_over_from_the_first(bare: Bare, north: Site) -> None:
@@ -389,7 +389,7 @@ async def test_nothing_is_offered_but_our_protocol(bare: Bare, protocol: str, no
     await bare.connect(north)
     with pytest.raises(StreamFailure):
         await bare.stream(north, TProtocol(protocol))
-    assert (await bare.stream(north)).get_protocol() == PROTOCOL
+    assert (await bare.stream(north)).get_protocol() == LEGACY_REQUEST_PROTOCOL
 
 
 @pytest.mark.parametrize("security", ["noise", "tls"])
@@ -471,7 +471,7 @@ async def test_stopping_is_quick_with_a_peer_that_does_not_read(noise: Road, nur
             await sock.send(bytes(1 << 20))
     began = trio.current_time()
     await north.stop()
-    assert trio.current_time() - began < libp2p_host.CLOSE_S / 2
+    assert trio.current_time() - began < libp2p_host.CLOSE_TIMEOUT_S / 2
 
 
 async def test_a_port_in_use_is_an_error(noise: Road) -> None:

@@ -14,7 +14,7 @@ from comity.gossip.framing import Frame, FrameKind, FrameReader, encode_frame
 from comity.gossip.streams import (
     BATCH_BYTES,
     HANDLER_S_MAX,
-    REFUSALS_WAITING_MAX,
+    QUEUED_REFUSALS_MAX,
     SILENT_S_MIN,
     SILENT_TIMEOUTS_MAX,
     RequestStream,
@@ -160,7 +160,7 @@ async def test_a_silent_connection_is_given_up(autojump_clock: MockClock) -> Non
             await ask(stream, b"", answers)
         await ended.wait()
         assert set(answers) == {RequestFailureReason.TIMEOUT}
-        assert stream.silent
+        assert stream.is_unresponsive
         await ask(stream, b"", answers)
         assert answers[-1] is RequestFailureReason.CLOSED
 
@@ -190,7 +190,7 @@ async def test_a_peer_that_answers_against_the_rules_ends_the_stream(hostile: by
         wire.say(hostile)
         await ended.wait()
     assert answers == [RequestFailureReason.CLOSED]
-    assert not stream.silent
+    assert not stream.is_unresponsive
 
 
 @pytest.mark.parametrize("how", ["end", "snap"])
@@ -260,8 +260,8 @@ async def test_a_peer_that_asks_and_never_reads_is_disconnected() -> None:
         return payload
 
     async with running(ResponseStream(PEER, wire, count, ConnectionLimits(in_flight=4))) as ended:
-        for number in range(REFUSALS_WAITING_MAX + 10):
-            assert not ended.is_set() or number > REFUSALS_WAITING_MAX
+        for number in range(QUEUED_REFUSALS_MAX + 10):
+            assert not ended.is_set() or number > QUEUED_REFUSALS_MAX
             wire.say(request(number))
             await trio.testing.wait_all_tasks_blocked()
         await ended.wait()

@@ -66,7 +66,7 @@ async def test_join_waits_for_a_node_that_has_read_its_files(
             assert (await house.ask(lambda client: client.get_coalition(), "reader"))["epoch"] == 1
             assert "The running node is now on epoch 1." in said[0].output
             await house.end()
-        monkeypatch.setattr(context, "STARTING_S", 0.0)
+        monkeypatch.setattr(context, "STARTUP_TIMEOUT_S", 0.0)
         assert "is still starting" in (await run(home, *words, status=3)).errors
 
 

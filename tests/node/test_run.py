@@ -219,7 +219,7 @@ async def test_a_defect_in_a_refresh_ends_no_node(
     house = SimpleNamespace(home=NodeDirectory(place), config=SimpleNamespace(withheld_days=1))
     core = still(World(), NORTH)
     surroundings = PeriodicTasks(house, core, CoalitionService(core, Inline()), None)
-    with trio.move_on_after(periodic_tasks.FOLLOW_EVERY_S + 1):
+    with trio.move_on_after(periodic_tasks.REFRESH_INTERVAL_S + 1):
         await surroundings.run_refresh_loop()
     assert len(refreshed) == 2
 
@@ -228,7 +228,7 @@ async def test_members_that_all_moved_meet_with_the_file_of_one_home(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No node can tell another its new address, so a person carries the file."""
-    monkeypatch.setattr(periodic_tasks, "LOOK_EVERY_S", 0.02)
+    monkeypatch.setattr(periodic_tasks, "POLL_INTERVAL_S", 0.02)
     homes = found(place, (NORTH, SOUTH))
     moved = ("/dns4/south.example/tcp/4002",)
     async with street() as here:

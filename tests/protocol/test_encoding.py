@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.protocol.errors import DecodeError, LocalProtocolError
-from comity.protocol.limits import DEPTH_MAX, INT_MAX, INT_MIN, ITEMS_MAX, STRING_BYTES_MAX
+from comity.protocol.limits import DEPTH_MAX, INT_MAX, INT_MIN, INTENT_PARTITIONS_MAX, STRING_BYTES_MAX
 from comity.protocol.serialization.encoding import CanonicalStruct, decode, decode_value, encode, pack
 from comity.protocol.serialization.identifiers import Int
 from reference_encoding import misspell, misspellings, reference_encode
@@ -183,10 +183,12 @@ def test_the_whole_is_bounded() -> None:
 
 
 def test_an_array_is_bounded() -> None:
-    assert decode_value(encode([0] * ITEMS_MAX), MIB) == [0] * ITEMS_MAX
+    assert decode_value(encode([0] * INTENT_PARTITIONS_MAX), MIB) == [0] * INTENT_PARTITIONS_MAX
     with pytest.raises(DecodeError):
-        decode_value(encode([0] * (ITEMS_MAX + 1)), MIB)
-    assert decode_value(encode([0] * (ITEMS_MAX + 1)), MIB, ITEMS_MAX + 1) == [0] * (ITEMS_MAX + 1)
+        decode_value(encode([0] * (INTENT_PARTITIONS_MAX + 1)), MIB)
+    assert decode_value(encode([0] * (INTENT_PARTITIONS_MAX + 1)), MIB, INTENT_PARTITIONS_MAX + 1) == [0] * (
+        INTENT_PARTITIONS_MAX + 1
+    )
 
 
 def test_lengths_that_lie_allocate_little() -> None:
@@ -319,7 +321,7 @@ def test_what_is_no_value_stands_in_no_field_known_or_not(field: str, name: str)
 @pytest.mark.slow
 def test_many_unknown_fields_under_a_long_critical_list_are_cheap() -> None:
     fields: dict[str, Any] = {f"f{i:05}": 1 for i in range(60_000)}
-    fields["critical"] = [f"g{i:05}" for i in range(ITEMS_MAX)]
+    fields["critical"] = [f"g{i:05}" for i in range(INTENT_PARTITIONS_MAX)]
     data = encode({"size": 3, **fields})
     before = time.process_time()
     assert decode(data, Outer, 2 * MIB).size == 3

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from comity.protocol.bodies.execution import Vote, VoteRequest
 from comity.protocol.errors import DecodeError
-from comity.protocol.limits import DEPTH_MAX, ITEMS_MAX, VALUES_MAX
+from comity.protocol.limits import DEPTH_MAX, INTENT_PARTITIONS_MAX, VALUES_MAX
 from comity.protocol.serialization.encoded_size import check_encoded_limits
 from comity.protocol.serialization.encoding import decode, decode_value, encode, pack
 from strategies import values
@@ -39,8 +39,8 @@ def array(size: int) -> bytes:
 def test_the_walk_ends_with_the_value(value: Any) -> None:
     """Appended bytes are not looked at, and a value that lacks its last byte is left to the codec."""
     data = pack(value)
-    check_encoded_limits(data + array(ITEMS_MAX + 1), ITEMS_MAX)
-    check_encoded_limits(data[:-1], ITEMS_MAX)
+    check_encoded_limits(data + array(INTENT_PARTITIONS_MAX + 1), INTENT_PARTITIONS_MAX)
+    check_encoded_limits(data[:-1], INTENT_PARTITIONS_MAX)
     longest = max((len(v) for v in _arrays(value)), default=0)
     if longest:
         with pytest.raises(DecodeError, match="an array has"):

@@ -14,12 +14,12 @@ from comity.attestation.authority.verification import KeyDirectory, verify_recor
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import Epoch, OwnerPolicy, Revocation
 from comity.protocol.decision_inputs.governance_index import (
-    ORGANIZATION,
+    ORGANIZATION_KEYS,
     AnyRecord,
     GovernanceIndex,
     get_sequence_key,
 )
-from comity.protocol.decision_inputs.unread_records import read_brief
+from comity.protocol.decision_inputs.unread_records import decode_header_summary
 from comity.protocol.serialization.body_decoding import decode_body
 from specimens import NORTH, SALT, SOUTH, T0, Pen, certificate, digest, specimens
 
@@ -59,7 +59,7 @@ arrivals = st.lists(st.integers(0, 17), max_size=30).map(lambda indices: [pool()
 
 def anybody(subject: bytes) -> set[tuple[str, bytes]]:
     """All keys that signed something in the pool may take back."""
-    return {(r.member, ORGANIZATION if r.role == "organization" else r.header.key) for r in pool()}
+    return {(r.member, ORGANIZATION_KEYS if r.role == "organization" else r.header.key) for r in pool()}
 
 
 QUERIES: tuple[Callable[[GovernanceIndex], Any], ...] = (
@@ -91,7 +91,7 @@ def unread(records: list[AnyRecord]) -> GovernanceIndex:
     stored = {record.id: record for record in records}
     state = GovernanceIndex(read=lambda ids: [state.add(stored[i]) for i in ids])
     for record in stored.values():
-        state.unread.add(record.id, read_brief(record.record.header_bytes))
+        state.unread.add(record.id, decode_header_summary(record.record.header_bytes))
     return state
 
 

@@ -14,7 +14,7 @@ from comity.protocol.bodies.execution import Partition
 from comity.protocol.bodies.governance import ColumnName
 from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.serialization.encoding import CanonicalStruct
-from comity.protocol.serialization.identifiers import SHOWN, ShortText
+from comity.protocol.serialization.identifiers import PRINTABLE_PATTERN, ShortText
 from strategies import forms
 
 VECTORS: dict[str, list[dict[str, str]]] = json.loads(
@@ -86,4 +86,4 @@ def test_every_text_of_every_form_is_one_that_can_be_shown() -> None:
         for field in info.fields:
             look(field.type, f"{form.__name__}.{field.name}")
     assert bare == LONG
-    assert SHOWN.endswith(r"\Z"), "`$` would let a line feed stand at the end"
+    assert PRINTABLE_PATTERN.endswith(r"\Z"), "`$` would let a line feed stand at the end"

@@ -185,7 +185,7 @@ async def test_a_node_pulls_from_it_and_then_votes() -> None:
     async with meeting.connected():
         await meeting.until(lambda: meeting.core.voter.is_ready_to_vote(meeting.clock.now()))
         assert "feed" in meeting.peer.requests
-        assert meeting.core.holdings.get(records.read_record(policy).id) is not None
+        assert meeting.core.record_set.get(records.read_record(policy).id) is not None
 
 
 async def test_its_vote_is_asked_for_and_its_decline_is_heard() -> None:
@@ -215,7 +215,7 @@ async def test_what_it_offers_is_held() -> None:
     revocation = meeting.organization.create_record("revocation", START, said, subject=[revoked.id])
     async with meeting.connected() as asking:
         assert await asking.request("offer", records=[revocation]) == {"frame": "records"}
-        held = meeting.core.holdings.get(records.read_record(revocation).id)
+        held = meeting.core.record_set.get(records.read_record(revocation).id)
         assert held is not None
         assert held.is_adverse()
 

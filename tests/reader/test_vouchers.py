@@ -44,7 +44,9 @@ def both_say(world, target):
         report = verify_bundle(data, roots, {ENGINE: Edition.FOURTH})
     except VerificationError as error:
         return ours, error.reason
-    return ours, {(v.asset, v.by.recognition.coalition, v.by.quorum.signers) for v in report.vouched}
+    return ours, {
+        (v.asset, v.voucher.recognition.coalition, v.voucher.quorum.signers) for v in report.vouched
+    }
 
 
 class Story:

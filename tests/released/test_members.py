@@ -78,7 +78,7 @@ def test_a_step_calls_the_subclass_of_each_release(tmp_path: Path) -> None:
             return super().holds(kind, permitted)
 
         def before_work(self, course, key, outputs):
-            calls.append((key, course.answer.way))
+            calls.append((key, course.response.way))
             super().before_work(course, key, outputs)
 
     @dg.asset

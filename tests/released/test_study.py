@@ -31,7 +31,7 @@ from comity.node.core.own_log import list_control_records
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.startup import build_core, read_node_directory
 from comity.node.store.queries import Store
-from comity.node.store.tables import SCHEMA
+from comity.node.store.tables import SCHEMA_VERSION
 from comity.protocol.errors import ComityError, StoreError
 from comity.protocol.sealing import MAGIC
 from command_line import comity
@@ -182,11 +182,11 @@ def test_stores_are_read_as_they_are_and_upgraded_by_opening(study: Study) -> No
     study.comity("node backup second.backup")
     coalition = study.comity("coalition list")[0]["name"]
     study.comity(f"audit --coalition {coalition} --out second-report")
-    assert [(str(SCHEMA),)] not in [sql(store, schema) for store in stores]
+    assert [(str(SCHEMA_VERSION),)] not in [sql(store, schema) for store in stores]
     for store in stores:
         records = sql(store, "SELECT * FROM records")
         Store(store).close()
-        assert (sql(store, schema), no_cursors(store)) == ([(str(SCHEMA),)], [])
+        assert (sql(store, schema), no_cursors(store)) == ([(str(SCHEMA_VERSION),)], [])
         assert sql(store, "SELECT * FROM records") == records
         intents = sql(store, "SELECT row FROM records WHERE kind = 'intent' ORDER BY row")
         assert sql(store, "SELECT DISTINCT row FROM outputs ORDER BY row") == intents != []

@@ -17,7 +17,7 @@ from comity.attestation.authority.signing import SigningKey
 from comity.attestation.bundles.engine import compute_engine_id, compute_vectors_digest
 from comity.attestation.logs.origins import build_log_origin
 from comity.node.client import (
-    STARTED_TOGETHER_MAX,
+    ADDITIONAL_PARTITIONS_MAX,
     InputSpec,
     MaterializationRequest,
     NodeClient,
@@ -33,7 +33,7 @@ from comity.node.core.cosigning import handle_cosign_request, list_log_fork_proo
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.startup import build_core, read_node_directory
 from comity.node.store.queries import Store
-from comity.protocol.editions import BOUNDS, Edition
+from comity.protocol.editions import EDITION_LIMITS, Edition
 from command_line import comity
 from houses import environment
 from older_stores import sql
@@ -98,7 +98,7 @@ def make_partitions(client: NodeClient, keys: list[str]) -> None:
     assert answer.outcome == "execute", answer
     asset = answer.outputs[0].asset
     while keys:
-        first, *also = keys[:STARTED_TOGETHER_MAX]
+        first, *also = keys[:ADDITIONAL_PARTITIONS_MAX]
         begun = client.start(StartRequest(answer.intent, asset, first, also=also))
         starts = [begun.start, *(each.start for each in begun.also)]
         form, *others = [
@@ -304,7 +304,7 @@ def test_members_upgrade_one_by_one_while_they_decide(
         monkeypatch.undo()
         upgrade_one_by_one(list(members.values()))
         first, *others = members.values()
-        client, most = NodeClient.of_home(first.home), BOUNDS[Edition.FIRST].classes
+        client, most = NodeClient.of_home(first.home), EDITION_LIMITS[Edition.FIRST].classes
         with pytest.raises(
             NodeError, match=f"{most + 8} assets at once, but the coalition's limit is {most}"
         ) as told:

@@ -160,7 +160,7 @@ def test_many_partitions_take_one_request_and_a_lapsed_permit_is_renewed(here, a
             yield from [UnmetCondition(CodedReason("permit_expired"), core)] * (permit.id in lapsed)
 
     row = clearance.ConditionRow(first_has_lapsed, Remedy.NEW_DECISION, {})
-    monkeypatch.setattr(clearance, "TABLE", (row, *clearance.TABLE))
+    monkeypatch.setattr(clearance, "CONDITION_TABLE", (row, *clearance.CONDITION_TABLE))
     inputs = [comity.Asset(RELEASED, partition=each) for each in names]
     with comity.step(inputs=inputs, outputs=["pooled"], **study.of(study.institute)) as step:
         assert len(step.read(RELEASED)) == 3 * len(names)
@@ -173,7 +173,7 @@ def test_from_tier_two_on_only_the_attested_process_gets_keys(here, asked, monke
     institute, tpm, root = study.institute, MadeTpm(), here.place / "root.crt"
     study.release()
     monkeypatch.setattr(attesting_client, "get_configured_device", lambda: tpm)
-    monkeypatch.setattr(attesting_client, "ANSWER_S", 0.5)
+    monkeypatch.setattr(attesting_client, "VOTE_WAIT_S", 0.5)
     root.write_bytes(ROOT.certificate)
     institute.comity("reference", "publish", "--type", "tpm2", "--root", root)
     institute.comity("reference", "endorse", "--type", "tpm2", root)
@@ -199,7 +199,7 @@ def test_only_the_writer_of_a_version_says_who_got_its_key(here, monkeypatch):
     claim = ShareRelease(bytes(32), to=f"spiffe://{NORTH}/person/ada", versions=(version,), role="look")
 
     def lie(core, *rest):
-        record = core.identity.author.create_record(
+        record = core.identity.signing_identity.create_record(
             "share_release", claim, core.clock.now(), subject=(compute_key_release_subject(RELEASED),)
         )
         assert not core.publish([record], [NORTH], durable=True).rejected

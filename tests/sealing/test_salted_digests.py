@@ -28,7 +28,7 @@ from comity.node.client import (
 from comity.node.os_utils.memory_folder import MEMORY_VARIABLE
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.exchange.sealing import ENDING, MAGIC
+from comity.protocol.exchange.sealing import MAGIC, SEALED_FOOTER
 from comity.protocol.exchange.sidecar import read_sidecar_salt
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.steps.storage.disk.asset_folder import AssetFolder
@@ -280,7 +280,7 @@ def test_no_way_of_writing_sealed_data_leaves_a_plain_digest(here, tmp_path, mon
     assert all(body.content.salted for _, body in contents(north))
     sealed = (study.shared / f"{RELEASED}.parquet").read_bytes()
     assert sealed.startswith(MAGIC)
-    assert ENDING.unpack(sealed[-ENDING.size :])[0].hex() == north.version("released")["digest"]
+    assert SEALED_FOOTER.unpack(sealed[-SEALED_FOOTER.size :])[0].hex() == north.version("released")["digest"]
     compared = north.comity("verification", "publish", "drafts/count", "--file", opened / "count.txt")
     assert compared["outcome"] == "passed"
 

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from comity.protocol.exchange.sealing import MAGIC, SealedFileHeader, compute_secret_id, derive_seal_salt
 from comity.steps.storage.disk import sealed_files
 from comity.steps.storage.disk.sealed_files import (
-    PART_BYTES,
+    CHUNK_BYTES,
     create_sealing_writer,
     decrypt_chunks,
     parse_sealed_file,
@@ -105,7 +105,9 @@ def test_the_key_of_a_heading_never_changes():
     assert sealed(b"rows").endswith(hashlib.sha256(b"rows").digest() + (4).to_bytes(8))
 
 
-@pytest.mark.parametrize("size", [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, PART_BYTES, PART_BYTES + 1, 257 * CHUNK])
+@pytest.mark.parametrize(
+    "size", [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, CHUNK_BYTES, CHUNK_BYTES + 1, 257 * CHUNK]
+)
 def test_a_file_has_the_specified_ciphertext_and_opens(size):
     data = Random(size).randbytes(size)
     file = sealed(data)

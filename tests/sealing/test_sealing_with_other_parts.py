@@ -45,7 +45,7 @@ def here():
 
 def test_the_rules_at_home_seal_what_a_study_gets_and_a_withdrawal_ends_its_keys(here, tmp_path, monkeypatch):
     monkeypatch.setenv(MEMORY_VARIABLE, str(tmp_path))
-    monkeypatch.setattr("comity.node.periodic_tasks.FOLLOW_EVERY_S", 0.5)
+    monkeypatch.setattr("comity.node.periodic_tasks.REFRESH_INTERVAL_S", 0.5)
     study = Study(here, serving(here, NORTH), here.member(INSTITUTE))
     north, institute, ours = study.north, study.institute, study.of(study.north)
     # Gossip may or may not tell the clinic of the institute's versions.

@@ -10,7 +10,7 @@ import comity
 from agents import Holder
 from audited import rows_of
 from comity.attestation.state_machines.releases import (
-    APPROVALS_NAMED_MAX,
+    LISTED_APPROVALS_MAX,
     is_delivered_by_node,
     sign_version_release_approval,
 )
@@ -145,7 +145,7 @@ def test_a_result_with_the_most_approvals_is_fetched(here):
     (row,) = study.north.comity("release", "list")
     # All approvals arrive while the node has no file to release.
     folder = (study.north.home / "shared").rename(here.place / "away")
-    sign_approvals(study, row, APPROVALS_NAMED_MAX)
+    sign_approvals(study, row, LISTED_APPROVALS_MAX)
     folder.rename(study.north.home / "shared")
     here.restart(study.north)
     here.until_all(study.institute, "study")

@@ -10,11 +10,11 @@ from random import Random
 import pytest
 
 from comity.node.client.problems import RequestRefusedError
-from comity.node.node_dir.shared_files import UNRECORDED_S, RetainedFiles, SharedFileStore, Upload
+from comity.node.node_dir.shared_files import UNRECORDED_FILE_TTL_S, RetainedFiles, SharedFileStore, Upload
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.file_ranges import FileRangeHeader, parse_file_range_response
 from comity.protocol.exchange.frames import ProblemFrame
-from comity.protocol.exchange.sealing import ENDING, SealedFileHeader, derive_seal_salt
+from comity.protocol.exchange.sealing import SEALED_FOOTER, SealedFileHeader, derive_seal_salt
 from comity.protocol.limits import FILE_RANGE_BYTES
 
 ASSET, DATA = "north.example/released", b"0123456789"
@@ -45,7 +45,7 @@ def test_a_repeated_part_changes_nothing_and_a_gap_or_another_digest_is_refused(
 def test_only_the_seal_of_its_start_makes_a_file_sealed(tmp_path):
     files = SharedFileStore(tmp_path / "shared", 10_000)
     heading = SealedFileHeader(ASSET, bytes(8) + derive_seal_salt(bytes(32), ""))
-    sealed = heading.to_bytes() + b"ciphertext" + ENDING.pack(bytes.fromhex(DIGEST), len(DATA))
+    sealed = heading.to_bytes() + b"ciphertext" + SEALED_FOOTER.pack(bytes.fromhex(DIGEST), len(DATA))
     with pytest.raises(RequestRefusedError, match="digest doesn't match"):
         files.write_chunk(upload(start=b"\x01" * 32), 0, sealed, DIGEST)
     files.write_chunk(upload(), 0, sealed, DIGEST)
@@ -60,7 +60,7 @@ def test_a_file_without_a_record_gives_way_to_a_retry_and_goes_after_a_day(tmp_p
     wanted = RetainedFiles(files.get_folder(ASSET, ""))
     files.prune_partition(wanted)
     (path,) = wanted.folder.iterdir()
-    os.utime(path, (0, path.stat().st_mtime - UNRECORDED_S - 1))
+    os.utime(path, (0, path.stat().st_mtime - UNRECORDED_FILE_TTL_S - 1))
     files.prune_partition(wanted)
     assert names(files) == []
 

@@ -147,7 +147,7 @@ def test_each_permit_is_recorded_once_and_each_range_is_cleared(here, monkeypatc
         assert study.read().equals(rows)
     assert len({body.permit for body in given(study)}) == len(given(study)) == 2
 
-    monkeypatch.setattr(fetching, "RANGES_AT_ONCE", 1)
+    monkeypatch.setattr(fetching, "CONCURRENT_RANGES", 1)
     after_ranges(monkeypatch, 2, lambda: study.north.comity("share", "released", "--stop"))
     assert refusal(study.read).codes == ["asset_not_shared"]
 
@@ -470,7 +470,7 @@ def test_workers_write_and_read_within_their_tokens(here, monkeypatch):
 
     intent = study.institute.step("other", RELEASED).intent
     with study.reading(home=None) as step, pytest.raises(NodeError, match="does not cover"):
-        share_client.fetch_file_range(step._course.client, FetchRangeRequest(intent, [version]))
+        share_client.fetch_file_range(step._lifecycle.client, FetchRangeRequest(intent, [version]))
 
 
 def test_a_shared_asset_needs_an_entry_under_a_closed_policy(here):

@@ -46,7 +46,7 @@ class Relayed(SharedStudy):
     def read_waiting(self, wait_s: float) -> pd.DataFrame:
         """Read in a step that waits so long for the writer. Its decision may take longer on a busy machine."""
         with self.reading(wait_max_s=WITHIN_S) as step:
-            step._course.wait_max_s = wait_s
+            step._lifecycle.wait_max_s = wait_s
             rows = step.read(RELEASED)
             step.write("pooled", rows.head(3))
         return rows

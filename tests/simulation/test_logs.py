@@ -74,7 +74,7 @@ def check(here: Coalition) -> None:
     assert {here.liar.name} <= proved[0] <= forked
     running = [each for each in here.members if not each.core.is_disk_reverted]
     for member in running:
-        assert not member.core.holdings.accused.find_double_voters(member.core.holdings.epoch)
+        assert not member.core.record_set.accusations.find_double_voters(member.core.record_set.epoch)
         check_cosigned_whole(member, [each for each in running if each is not member])
     here.counts["stopped"] += back.core.is_disk_reverted
     here.counts["forked"] += back.name in forked

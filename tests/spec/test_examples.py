@@ -18,7 +18,7 @@ import pytest
 from comity.attestation.authority.epochs import compute_fault_tolerance, compute_quorum_size, verify_genesis
 from comity.attestation.bundles.offline import build_vote_context, read_bundle_without_roots
 from comity.attestation.evaluation.evaluator import evaluate_vote_request
-from comity.attestation.logs.notes import COSIGNS, SIGNS, Verifier, cosign
+from comity.attestation.logs.notes import COSIGNATURE_KEY_TYPE, SIGNATURE_KEY_TYPE, Verifier, cosign
 from comity.attestation.logs.witness import AddCheckpointRequest
 from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyRequest, evaluate_rules
 from comity.attestation.policy.rules import compile_rules
@@ -128,9 +128,7 @@ def test_the_example_of_a_vote_is_what_was_voted() -> None:
 def test_the_example_of_a_working_is_that_of_the_vote() -> None:
     held, governances = read_bundle_without_roots(story().bundle().to_bytes())
     vote = released()["vote"]
-    working = plain(
-        evaluate_vote_request(build_vote_context(vote, held, governances[vote.body.epoch])).working
-    )
+    working = plain(evaluate_vote_request(build_vote_context(vote, held, governances[vote.body.epoch])).trace)
     example = shown(example_of("judgement"))
     causes = working["classes"][0]["judgement"]["outcome"].pop("causes")
     said = example["classes"][0]["judgement"]["outcome"].pop("causes")
@@ -373,6 +371,9 @@ def test_the_example_of_a_log_is_what_is_signed() -> None:
     for block in (
         AddCheckpointRequest(2, tuple(rfc_proof(2, leaves)), note.to_bytes()).to_bytes().decode(),
         str(cosign(note, witness, OTHER_KEY, 1_800_000_000)),
-        f"{Verifier(ORIGIN, SIGNS, KEY.public_key)}\n{Verifier(witness, COSIGNS, OTHER_KEY.public_key)}\n",
+        (
+            f"{Verifier(ORIGIN, SIGNATURE_KEY_TYPE, KEY.public_key)}\n"
+            f"{Verifier(witness, COSIGNATURE_KEY_TYPE, OTHER_KEY.public_key)}\n"
+        ),
     ):
         assert textwrap.indent(block, "    ") in example_of("logs")

@@ -57,7 +57,7 @@ def test_who_has_committed_the_next_epoch_votes_no_more() -> None:
     world.tell(*commits(world, epoch, (NORTH,)))
     tracked = world.decide(world[SOUTH].intent("patients"))
     assert tracked.declined == {NORTH: "epoch_changing"}
-    assert tracked.standing == "permitted", "the other three are a quorum"
+    assert tracked.status == "permitted", "the other three are a quorum"
 
 
 class Watched(MemoryStore):
@@ -87,7 +87,7 @@ class Voice:
             identity, self.store, self.clock, ENGINES, genesis, callbacks=DENY_ALL, catches_up=True
         )
         self.core.admit_records(self.world.common)
-        self.core.choosing.add_draft(successor(self.world, START, signers=THREE, certificate="ballot"))
+        self.core.epoch_chooser.add_draft(successor(self.world, START, signers=THREE, certificate="ballot"))
 
     def says(self) -> list[SignedRecord]:
         """All that it says in ballots during a turn of every member."""

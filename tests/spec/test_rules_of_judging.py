@@ -118,7 +118,7 @@ def test_sets_of_ids_are_read_in_any_order() -> None:
     intent = north.intent("plain/c", inputs=inputs)
     turned = _inputs_turned(intent, north.node)
     tracked_intents = [world.decide(each) for each in (intent, turned)]
-    assert [tracked.standing for tracked in tracked_intents] == ["permitted", "permitted"]
+    assert [tracked.status for tracked in tracked_intents] == ["permitted", "permitted"]
     said = [[vote.body.judgements for _, vote in sorted(p.votes.items())] for p in tracked_intents]
     assert said[0] == said[1]
     made = north.actuate(tracked_intents[1].permit.record)

@@ -118,7 +118,7 @@ def test_an_epoch_whose_policy_breaks_a_rule_has_no_governance() -> None:
     record = write_exact(north.owner, "policy", bad)
     world.tell(record)
     tracked = world.decide(north.intent("plain/a"))
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
     for name in (NORTH, SOUTH):
         world[name].holdings.adopt_epoch(successor(world, START, policies=(digest_of(bad),)))
         assert world[name].holdings.get_governance() is None

@@ -10,10 +10,10 @@ import pytest
 from comity.attestation.authority.signing import sign_header
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import (
-    ACTUATION_BYTES_MAX,
-    ASK_BODY_BYTES_MAX,
     BODY_BYTES_MAX,
+    MATERIALIZATION_BYTES_MAX,
     VOTE_BYTES_MAX,
+    VOTE_REQUEST_BODY_BYTES_MAX,
 )
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.encoding import decode_value, encode, pack
@@ -27,8 +27,8 @@ from specimens import key, specimens
 
 BOUNDS = {
     "vote": VOTE_BYTES_MAX,
-    "ask": ASK_BODY_BYTES_MAX,
-    "actuation": ACTUATION_BYTES_MAX,
+    "ask": VOTE_REQUEST_BODY_BYTES_MAX,
+    "actuation": MATERIALIZATION_BYTES_MAX,
     "intent": BODY_BYTES_MAX,
     "credential": BODY_BYTES_MAX,
 }

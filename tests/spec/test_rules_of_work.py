@@ -59,7 +59,7 @@ async def permitted(node: RunningNode, world: World, run: str) -> StepResponse:
 
     def settled() -> bool:
         tracked = node.core.requester.get_tracked_intent(intent)
-        return tracked is not None and tracked.standing == "permitted"
+        return tracked is not None and tracked.status == "permitted"
 
     await node.service.wait_for_intent(intent, settled, 30)
     return await node.service.call(lambda: decisions.resolve_step_decision(node.core, intent))

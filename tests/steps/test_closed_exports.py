@@ -306,7 +306,7 @@ def test_an_address_in_the_last_batch_of_a_large_table_stops_it(node, monkeypatc
 
     from comity.steps.tables import batches
 
-    monkeypatch.setattr(batches, "LARGE_BYTES", 1_000)
+    monkeypatch.setattr(batches, "LARGE_TABLE_BYTES", 1_000)
     table = pa.table({"id": range(5_000), "remark": ["paid"] * 4_999 + ["to ada@mail.example"]})
     with pytest.raises(comity.WriteRefused, match="contains 1 email address"):
         write(node, "remarks", table.to_reader(max_chunksize=100))

@@ -54,8 +54,8 @@ class Asked:
         case = EvaluationContext(
             governance=governance,
             intent=self.intent,
-            ask=self.ask,
-            relied={record.id: self.verified(record) for record in self.relied},
+            vote_request=self.ask,
+            dependency_records={record.id: self.verified(record) for record in self.relied},
             candidates=tuple(self.verified(record) for record in candidates),
             known={self.institute.certificate.id: self.verified(self.institute.certificate)},
         )
@@ -70,4 +70,4 @@ class Asked:
         return {c.code for c in self.judged(candidates, **changes).classes[index].outcome.causes}
 
     def working(self, **changes: Any) -> GroupTrace:
-        return self.judged(**changes).working.classes[0]
+        return self.judged(**changes).trace.classes[0]

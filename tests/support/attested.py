@@ -1,4 +1,4 @@
-"""Evidence of devices under test roots, for intents of a `World`."""
+"""Evidence of devices under test roots, for intents of a `MemoryCoalition`."""
 
 from __future__ import annotations
 

@@ -82,7 +82,7 @@ def roll_of(epoch: Epoch, before: dict[str, tuple[bytes, int]]) -> dict[str, tup
 
 
 def hand_over(draft: SignedRecord, core: CoalitionCore) -> None:
-    core.choosing.add_draft(draft, offer=True)
+    core.epoch_chooser.add_draft(draft, broadcast=True)
 
 
 @dataclass
@@ -165,7 +165,7 @@ class Ballots(Town):
         author = replace(self.world[name].node, signer=signer, authority=self._certificates[signer.key_id].id)
         if name in self.liars:
             author = replace(author, signer=key(f"{name}/other"))
-        identity = NodeIdentity(name, f"spiffe://{name}/node/n1", author, earlier=tuple(earlier))
+        identity = NodeIdentity(name, f"spiffe://{name}/node/n1", author, previous_keys=tuple(earlier))
         clock = Clock(self.time, started, self._clocks[name])
         epochs = sorted(self.stores[name].find_by_kind("epoch"), key=lambda record: record.header.number or 0)
         core = CoalitionCore(
@@ -178,7 +178,7 @@ class Ballots(Town):
             catches_up=True,
         )
         for draft in self._at_home.get(name, ()):
-            core.choosing.receive_peer_draft(draft.record)
+            core.epoch_chooser.receive_peer_draft(draft.record)
         return core
 
     def set_clock(self, name: str, ahead: int) -> None:
@@ -198,7 +198,7 @@ class Ballots(Town):
     def die(self, name: str, death: Death) -> None:
         core = self.cores[name]
         # A node keeps drafts as files in its home.
-        self._at_home[name] = core.choosing.drafts if core is not None else ()
+        self._at_home[name] = core.epoch_chooser.drafts if core is not None else ()
         super().die(name, death)
         is_restored = self.restores and name == self._forgets
         if is_restored:
@@ -242,7 +242,9 @@ class Ballots(Town):
         """Newcomers start their nodes, and give them the epochs that another member has."""
         self.later(WELCOME_S, self.welcome)
         newest = self.newest()
-        chains = [core.holdings.chain for name in self._at(newest) if (core := self.cores[name]) is not None]
+        chains = [
+            core.record_set.chain for name in self._at(newest) if (core := self.cores[name]) is not None
+        ]
         for name in sorted(newest.members.keys() - self._joined) if chains else ():
             self._joined.add(name)
             self.count("joined")
@@ -262,7 +264,7 @@ class Ballots(Town):
     def answer(self, member: str, frame: bytes, sender: str) -> bytes | None:
         """Answer a member. Other organizations get the epochs, and nothing that they send is taken."""
         core = self.cores[member]
-        if core is None or sender in core.holdings.epoch.members:
+        if core is None or sender in core.record_set.epoch.members:
             return super().answer(member, frame, sender)
         told = self.at(member, lambda core: handle_peer_request(core, frame, sender, only_epochs=True))
         return told if isinstance(told, bytes) else None
@@ -294,7 +296,7 @@ class Ballots(Town):
     def pull(self, name: str, source: str) -> None:
         """One round of anti-entropy."""
         life, core = self._lives[name], self.cores[name]
-        if core is None or source not in core.holdings.epoch.members:
+        if core is None or source not in core.record_set.epoch.members:
             return
         frame = self.at(name, lambda core: build_feed_request(core, source))
 
@@ -404,7 +406,9 @@ class Ballots(Town):
 
     def newest(self) -> EpochState:
         """The newest epoch that an honest organization has ever known."""
-        known = [core.holdings.newest_epoch for name in self.honest if (core := self.cores[name]) is not None]
+        known = [
+            core.record_set.newest_epoch for name in self.honest if (core := self.cores[name]) is not None
+        ]
         self._newest = max([self._newest, *known], key=lambda state: state.number)
         return self._newest
 
@@ -412,13 +416,13 @@ class Ballots(Town):
         """The honest organizations that know no later epoch. Former members have to learn of it, too."""
         names = self._joined | self.newest().members.keys()
         cores = ((name, self.cores[name]) for name in self.honest if name in names)
-        return [name for name, core in cores if core is None or core.holdings.epoch.number <= number]
+        return [name for name, core in cores if core is None or core.record_set.epoch.number <= number]
 
     def _at(self, epoch: EpochState) -> list[str]:
         """The honest organizations whose newest epoch this is."""
         cores = ((name, self.cores[name]) for name in self.honest)
         return [
-            name for name, core in cores if core is not None and core.holdings.newest_epoch.id == epoch.id
+            name for name, core in cores if core is not None and core.record_set.newest_epoch.id == epoch.id
         ]
 
     def propose(self, rivals: int = 1) -> None:
@@ -485,7 +489,7 @@ class Ballots(Town):
         numbers: dict[int, bytes] = {}
         for name in self.honest:
             core = self.cores[name]
-            for state in core.holdings.chain if core is not None else ():
+            for state in core.record_set.chain if core is not None else ():
                 assert numbers.setdefault(state.number, state.id) == state.id, f"{name} has another epoch"
             for record in self.stores[name].find_by_kind("commit"):
                 self.count_commit(record)

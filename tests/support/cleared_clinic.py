@@ -153,7 +153,7 @@ class ClearedClinic:
 
     def knows(self, record, coalition="region"):
         eventually(
-            lambda: self.in_core(NORTH, coalition, lambda core: core.holdings.get(bytes.fromhex(record)))
+            lambda: self.in_core(NORTH, coalition, lambda core: core.record_set.get(bytes.fromhex(record)))
         )
 
     # People
@@ -194,11 +194,11 @@ class ClearedClinic:
             self.here.until_all(member, coalition)
 
     def change(self, coalition, members, text, rules=""):
-        before = self.services[NORTH, coalition].core.holdings.epoch.id
+        before = self.services[NORTH, coalition].core.record_set.epoch.id
         self.here.change(coalition, members, text, rules)
         for member in members:
             eventually(
-                lambda member=member: self.services[member.name, coalition].core.holdings.epoch.id != before
+                lambda member=member: self.services[member.name, coalition].core.record_set.epoch.id != before
             )
 
     @property
@@ -227,7 +227,7 @@ class ClearedClinic:
 
     def at_home_id(self, version):
         def twin(core):
-            made = core.holdings.get(bytes.fromhex(version))
+            made = core.record_set.get(bytes.fromhex(version))
             return next(
                 one.id.hex()
                 for other, one in core.coalitions.find_counterpart_records(core, made)
@@ -293,7 +293,7 @@ class ClearedClinic:
 
     def _drop_shared_file(self, version):
         """The node would release an approved result within a second, unless it lacks the file."""
-        body = self.in_core(NORTH, "alliance", lambda core: core.holdings.get(bytes.fromhex(version)).body)
+        body = self.in_core(NORTH, "alliance", lambda core: core.record_set.get(bytes.fromhex(version)).body)
         SharedFileStore(NodeDirectory(self.north.home).shared_files, 0).get_version_path(body).unlink()
 
     def ask_for_permits(self):
@@ -305,9 +305,9 @@ class ClearedClinic:
 
     def _crossing(self, core):
         (head,) = core.store.heads(f"{NORTH}/regional", "", coalition=core.coalition)
-        made = core.holdings.get(head.actuation)
+        made = core.record_set.get(head.actuation)
         state = build_vouched_state(
-            core.holdings, core.holdings.get_governance(), VerifiedInput(made, made.header.governance)
+            core.record_set, core.record_set.get_governance(), VerifiedInput(made, made.header.governance)
         )
         return VoucherCandidate((made.id,), state, f"{SOUTH}/above", "study")
 
@@ -336,7 +336,7 @@ class ClearedClinic:
             self.store.get_partner_copies(NORTH, AssetPartition((asset,))),
         )
         shutil.rmtree(file.parent, ignore_errors=True)
-        copies.write_copies(self.north.bridge, version, None, read_sidecar(copies.own))
+        copies.write_copies(self.north.bridge, version, None, read_sidecar(copies.source_path))
         assert not file.exists() or file.read_bytes().startswith(MAGIC)
         return file.exists()
 
@@ -395,7 +395,7 @@ class ClearedClinic:
     def voucher(self):
         """The other clinic asks for this one's word."""
         service = self.services[SOUTH, "region"]
-        epoch, entries = service.core.holdings.epoch, (self.crossed.entry(ELSEWHERE),)
+        epoch, entries = service.core.record_set.epoch, (self.crossed.entry(ELSEWHERE),)
         ends = service.core.clock.now() + 3_600
         statement = VoucherStatement(epoch.coalition, epoch.id, ELSEWHERE, SOUTH, entries, ends, ())
         answer = self.run(

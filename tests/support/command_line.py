@@ -46,8 +46,8 @@ def comity(*arguments: object, status: int | None = 0) -> Said:
         except SystemExit as exc:
             ended = exc.code
         # The end of a real process releases the lock of `comity node start`.
-        while arguments[:2] == ("node", "start") and process_lock._held:
-            os.close(process_lock._held.pop())
+        while arguments[:2] == ("node", "start") and process_lock._locked_descriptors:
+            os.close(process_lock._locked_descriptors.pop())
         sys.stdout.flush()
         sys.stderr.flush()
         said = Said(

@@ -27,11 +27,11 @@ from comity.protocol.bodies.governance import AssetRule, ColumnClass, Export
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.code_reviews import AUTHORED, REVIEWED
 from comity.protocol.decision_inputs.column_classes import ClassifiedColumns, compute_column_key
-from comity.protocol.decision_inputs.editions import BOUNDS, Edition
+from comity.protocol.decision_inputs.editions import EDITION_LIMITS, Edition
 from comity.protocol.decision_inputs.extracts import build_extract_id
 from comity.protocol.decision_inputs.vouchers import RecognizedEpoch
 from comity.protocol.exchange.bundle import Bundle
-from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, TERMS_MAX
+from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, STATE_ENTRIES_MAX
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
 from next_epochs import successor
@@ -474,7 +474,7 @@ def _owners_rules(telling: _Telling) -> None:
     south = telling.world[SOUTH]
     institute = telling.world[INSTITUTE]
     rules = '@id("ok") permit(principal, action, resource);\n'
-    for rows in range(2, 3 + TERMS_MAX):
+    for rows in range(2, 3 + STATE_ENTRIES_MAX):
         rules += (
             f'@id("r{rows}") @mode("restrict") @reason("small_group") @obliges("min_group_rows(rows={rows})")\n'
             'forbid(principal, action == Action::"materialize", resource);\n'
@@ -636,7 +636,7 @@ def _followed(telling: _Telling) -> None:
         )
         ask("after-named", output("plain/after-named", inputs=made(output("named/listed", "zip_code"))))
     stated = tuple(ColumnAnnotation(name, ("stated",)) for name in _WIDE)
-    many = tuple(ColumnAnnotation("x", (f"class{n}",)) for n in range(TERMS_MAX + 1))
+    many = tuple(ColumnAnnotation("x", (f"class{n}",)) for n in range(STATE_ENTRIES_MAX + 1))
     groups = (
         output("wide", *_WIDE),
         output("plain/wide", column_notes=stated),
@@ -782,7 +782,7 @@ def _vouched(telling: _Telling) -> None:
 def _epochs(telling: _Telling) -> None:
     """An input whose permit is of long after the next epoch began, by what its edition calls long."""
     world = telling.world
-    late_s = BOUNDS[telling.edition].late_s
+    late_s = EDITION_LIMITS[telling.edition].late_s
     institute = telling.world[INSTITUTE]
     late = institute.actuate(permit_of(world, institute.intent("plain/late")))
     for member in world.members.values():

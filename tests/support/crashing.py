@@ -206,11 +206,11 @@ class Story:
     def tempt(self, name: str) -> None:
         """Whatever was asked is asked once more, after something came that makes another vote of it."""
         for item in tuple(self.asked):
-            asker = item.ask.header.member
+            asker = item.vote_request.header.member
             if asker == name:
                 # Its own intent is not taken away from it.
                 continue
-            (intent,) = item.ask.header.subject
+            (intent,) = item.vote_request.header.subject
             disputed = self.world[asker].observe(intent, "disputed")
             self.at(name, lambda core, record=disputed: core.admit_records([record]))
             answer = self.request(name, item.to_frame(), asker)
@@ -269,7 +269,7 @@ class Story:
         answer = self.request(member, item.to_frame(), sender)
         if answer is not None and self.lives(member):
             self.hear_answer(answer)
-            self.at(sender, lambda core: core.receive_vote_response(member, item.ask.id, answer))
+            self.at(sender, lambda core: core.receive_vote_response(member, item.vote_request.id, answer))
             self.lives(member)
 
     def request(self, member: str, frame: bytes, sender: str) -> bytes | None:
@@ -277,8 +277,8 @@ class Story:
         if isinstance(answer, RequestWithRecords):
             brought = answer
             self.at(member, lambda core: core.admit_records(map(decode_record, brought.records)))
-            if brought.answer is not None:
-                return brought.answer
+            if brought.response is not None:
+                return brought.response
             answer = self.at(member, lambda core: handle_peer_request(core, frame, sender, admitted=True))
         return answer if isinstance(answer, bytes) else None
 
@@ -321,7 +321,7 @@ class Story:
     def stands(self, name: str, answer: StepResponse) -> str:
         """Where an intent stands; empty where its node has forgotten it."""
         tracked = self.cores[name].requester.get_tracked_intent(bytes.fromhex(answer.intent))
-        return tracked.standing if tracked is not None else ""
+        return tracked.status if tracked is not None else ""
 
     def work(self, name: str, answer: StepResponse) -> bool:
         """Whether the output is made. What was forgotten, or is another's, is asked for again."""

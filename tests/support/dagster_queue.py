@@ -115,7 +115,7 @@ class Queue:
 
     def turn(self, times: int = 1) -> None:
         for _ in range(times):
-            self.coordinator._looked_at = float("-inf")
+            self.coordinator._polled_at = float("-inf")
             daemon = create_daemon_of_type(QueuedRunCoordinatorDaemon.daemon_type(), self.instance)
             assert isinstance(daemon, QueuedRunCoordinatorDaemon)
             list(daemon.run_iteration(self.process))

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from comity.steps.storage.disk.asset_folder import NEXT_FOLDER, get_sidecar_path
+from comity.steps.storage.disk.asset_folder import STAGING_FOLDER, get_sidecar_path
 from comity_process import DEVNULL, PIPE, ComityProcess
 from fake_node import MEMBER, FakeNode
 from houses import environment
@@ -84,7 +84,7 @@ class Bench:
 
     def left_over(self) -> list[Path]:
         """What lies in staging."""
-        folder = self.own / NEXT_FOLDER
+        folder = self.own / STAGING_FOLDER
         return sorted(folder.iterdir()) if folder.is_dir() else []
 
 

@@ -33,7 +33,7 @@ from comity.node.coalition.governance_files import NamedPolicy
 from comity.node.maintenance.new_node_directory import NodeDirectoryOptions, create_node_directory
 from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.private_files import PUBLIC, write_file
+from comity.node.node_dir.private_files import WORLD_READABLE, write_file
 from comity.node.run import NodeDirectoryContents, NodeReadyInfo, read_node_directory, run_node
 from comity.node.signing.context import SigningContext, make_passphrase_reader
 from comity.protocol.bodies.governance import Policy, Taxonomy
@@ -119,7 +119,7 @@ def sign(file: CoalitionFile, home: NodeDirectory, now: int | None = None) -> Co
 def join(file: CoalitionFile, home: NodeDirectory) -> None:
     require_joinable(file, card_of(home), int(time.time()))
     write_coalition_file(home.coalition, file)
-    write_file(home.roots, format_roots(file.build_roots()).encode(), mode=PUBLIC)
+    write_file(home.roots, format_roots(file.build_roots()).encode(), mode=WORLD_READABLE)
 
 
 def found(place: Path, members: Sequence[str] = FOUR, **options: Any) -> dict[str, NodeDirectory]:

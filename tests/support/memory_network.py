@@ -209,14 +209,14 @@ class MemoryTransport:
 
     async def serve_invitee(
         self,
-        guest_key: bytes,
+        invitee_key: bytes,
         handler: InviteeHandler,
         via: PeerName | None = None,
         *,
         task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """No guest comes in memory: tests of invitations use libp2p."""
-        del guest_key, handler, via
+        del invitee_key, handler, via
         task_status.started(True)
         await trio.sleep_forever()
 

@@ -1,6 +1,6 @@
 """The store in memory, for tests and simulations.
 
-It keeps what `Store` promises, except to outlive the process.
+It keeps what `S3Bucket` promises, except to outlive the process.
 """
 
 from __future__ import annotations
@@ -52,14 +52,14 @@ _ABSENT: Final = object()
 
 
 class MemoryStore:
-    """A `Store` without a disk. `incarnation` may be given, so that a simulation can be repeated."""
+    """A `S3Bucket` without a disk. `incarnation` may be given, so that a simulation can be repeated."""
 
     def __init__(self, incarnation: bytes | None = None) -> None:
         self._incarnation = incarnation or secrets.token_bytes(INCARNATION_BYTES)
         self._lock = threading.RLock()
         self._depth = 0
         self._durable = False
-        self._spoilt = False
+        self._batch_failed = False
         self._closed = False
         self._undo: list[tuple[dict[Any, Any], Any, Any]] = []
         self._records: dict[bytes, SignedRecord] = {}
@@ -102,14 +102,14 @@ class MemoryStore:
             if self._depth and durable and not self._durable:
                 raise LocalProtocolError("a durable write inside of a batch that is not durable")
             if not self._depth:
-                self._durable, self._spoilt = durable, False
+                self._durable, self._batch_failed = durable, False
             self._depth += 1
             try:
                 yield
-                if self._depth == 1 and self._spoilt:
+                if self._depth == 1 and self._batch_failed:
                     raise LocalProtocolError("a write of this batch failed, so none of it is kept")
             except BaseException:
-                self._spoilt = True
+                self._batch_failed = True
                 if self._depth == 1:
                     self._roll_back()
                 raise
@@ -325,8 +325,8 @@ class MemoryStore:
         pairs = sorted(pairs, key=lambda pair: pair[0] if by_arrival else pair)[::-1]
         return [pair[1] for pair in pairs if before is None or pair < before][: None if limit < 0 else limit]
 
-    def find_runs_by_prefix(self, coalition: bytes, beginning: str) -> list[str]:
-        rows = (row for row in self._of(OutputRow) if row.run.startswith(beginning))
+    def find_runs_by_prefix(self, coalition: bytes, prefix: str) -> list[str]:
+        rows = (row for row in self._of(OutputRow) if row.run.startswith(prefix))
         return sorted({row.run for row in rows if self._after([row.row], 0, coalition)})[:QUERY_ROWS_MAX]
 
     def list_versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[RecordRow]:
@@ -348,12 +348,12 @@ class MemoryStore:
     def find_reader_row_numbers(self, versions: Iterable[bytes]) -> set[int]:
         return {row.row for version in versions for row in self._of(InputRow, version)}
 
-    def get_by_row_numbers(self, places: Iterable[int]) -> list[RecordRow]:
+    def get_by_row_numbers(self, row_numbers: Iterable[int]) -> list[RecordRow]:
         with self._lock:
             self._require_open()
             return [
                 build_record_row(self._records[self._ids[place]], place)
-                for place in places
+                for place in row_numbers
                 if place in self._ids
             ]
 
@@ -389,11 +389,14 @@ class MemoryStore:
         partition: str,
         attempt: int,
         record: SignedRecord,
-        also: Sequence[str] = (),
+        other_partitions: Sequence[str] = (),
     ) -> SignedRecord:
         require_kind(record, "start")
         coalition = get_coalition_id(record)
-        slots = [compute_start_key(coalition, permit, asset, each, attempt) for each in (partition, *also)]
+        slots = [
+            compute_start_key(coalition, permit, asset, each, attempt)
+            for each in (partition, *other_partitions)
+        ]
         return self._once(slots, record, durable=True)
 
     def _once(self, slots: Sequence[bytes], record: SignedRecord, *, durable: bool) -> SignedRecord:
@@ -416,13 +419,13 @@ class MemoryStore:
                 self._undo.append((rows, row, rows.pop(row)))
             self._set(rows, row, None)
 
-    def find(self, form: type, *key: object) -> Any:
+    def find(self, row_type: type, *key: object) -> Any:
         return next(
-            (row for row in reversed(self._of(form, key[0])) if astuple(row)[: len(key)] == key), None
+            (row for row in reversed(self._of(row_type, key[0])) if astuple(row)[: len(key)] == key), None
         )
 
-    def find_all(self, form: type, key: object, *, last: int = -1) -> list[Any]:
-        newest = {astuple(row)[1]: row for row in self._of(form, key)}
+    def find_all(self, row_type: type, key: object, *, last: int = -1) -> list[Any]:
+        newest = {astuple(row)[1]: row for row in self._of(row_type, key)}
         return [newest[each] for each in sorted(newest)][-last if last > 0 else 0 :]
 
     def find_assets_by_dataset(self, namespace: str, name: str) -> list[str]:
@@ -440,10 +443,10 @@ class MemoryStore:
     def read_prune_cutoff(self) -> int:
         return 0
 
-    def delete(self, form: type, *key: object) -> None:
+    def delete(self, row_type: type, *key: object) -> None:
         with self.open_batch():
-            while (row := self.find(form, *key)) is not None:
-                rows = self._fetch_rows[form, key[0]]
+            while (row := self.find(row_type, *key)) is not None:
+                rows = self._fetch_rows[row_type, key[0]]
                 self._undo.append((rows, row, rows.pop(row)))
 
     def save_intent(self, row: IntentRow) -> None:

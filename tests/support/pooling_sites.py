@@ -102,7 +102,7 @@ class Site:
         draft = draft_response(
             self.table, plan, terms.least_group, None if lost else self.memory, let_go=let_go
         )
-        require_poolable_response(terms, plan, decode_site_response(msgspec.json.encode(draft.answer)))
+        require_poolable_response(terms, plan, decode_site_response(msgspec.json.encode(draft.response)))
         return draft
 
     def answer(self, sql: str, **options: bool) -> SiteResponse:
@@ -110,7 +110,7 @@ class Site:
         self.asked += 1
         self.memory.save_draft(str(self.asked), draft.entry)
         assert self.memory.commit_draft(str(self.asked))
-        return draft.answer
+        return draft.response
 
     def ask(self, figures: str, where: str = "", by: str = "", **options: bool) -> list[str]:
         """The cells of an answer as texts, row by row."""

@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 
 from audited import month, rows_of, sign_again, signed_again
 from comity.attestation.bundles.roots import compute_roots_fingerprint, parse_roots
-from comity.node.audit.statement import FORM
+from comity.node.audit.statement import CURRENT_FORMAT
 from comity.node.audit.wording import load_wording
 from command_line import comity
 from houses import short_folder
@@ -87,7 +87,7 @@ def _of_two_days(place):
         )
         yield "row", "an outcome in all files", edited("decisions.jsonl", '"refuse"', '"execute"'), {}
         (row,) = (row for row in rows_of(short) if row["outcome"] == "refuse")
-        unproved = load_wording(FORM)("own.unproved")
+        unproved = load_wording(CURRENT_FORMAT)("own.unproved")
         line, lie = (
             msgspec.json.encode(row | more).decode() + "\n"
             for more in ({}, {"outcome": "execute", "bundle": "", "own_word": unproved})
@@ -101,7 +101,9 @@ def _of_two_days(place):
         yield (
             "form",
             "the statement claims the form before",
-            signed_again(days.whole, node, "statement.json", f'"v": {FORM}', f'"v": {FORM - 1}'),
+            signed_again(
+                days.whole, node, "statement.json", f'"v": {CURRENT_FORMAT}', f'"v": {CURRENT_FORMAT - 1}'
+            ),
             {},
         )
         period = ("--since", days.since)
@@ -147,7 +149,7 @@ def write(out):
                 pin = compute_roots_fingerprint(parse_roots((folder / "roots.toml").read_bytes())).hex()
                 vector = {"report": f"{name}.zip", "about": change, "fingerprint": pin, **options}
                 vectors.append(vector | {"result": result_of(out, vector)})
-    for name, value in (("expected", vectors), ("wording", list_wording(FORM))):
+    for name, value in (("expected", vectors), ("wording", list_wording(CURRENT_FORMAT))):
         (out / f"{name}.json").write_text(json.dumps(value, indent=1) + "\n")
 
 

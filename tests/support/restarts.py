@@ -255,7 +255,7 @@ class Town:
     def tempt(self, name: str) -> None:
         """What was asked lately is asked again, after something came that makes another vote of it."""
         for at, item in tuple(self._asked):
-            asker, (intent,) = item.ask.header.member, item.ask.header.subject
+            asker, (intent,) = item.vote_request.header.member, item.vote_request.header.subject
             if self.time[0] - at <= REPLAY_S and asker != name and intent in self._disputed():
                 said = self.world[asker].observe(intent, "disputed")
                 self.at(name, lambda core, observation=said: core.admit_records([observation]))
@@ -337,7 +337,7 @@ class Town:
             answer = self.answer(member, frame, name)
             if answer is not None and self.lives_on(member):
                 self.hear_answer(member, answer)
-                receive = lambda core: core.receive_vote_response(member, item.ask.id, answer)  # noqa: E731
+                receive = lambda core: core.receive_vote_response(member, item.vote_request.id, answer)  # noqa: E731
                 self.send(member, name, lambda: self.at(name, receive), lives=life)
 
         self.send(name, member, arrive)
@@ -359,8 +359,8 @@ class Town:
         if isinstance(answer, RequestWithRecords):
             brought = answer
             self.at(member, lambda core: core.admit_records(map(decode_record, brought.records)))
-            if brought.answer is not None:
-                return brought.answer
+            if brought.response is not None:
+                return brought.response
             answer = self.at(member, lambda core: handle_peer_request(core, frame, sender, admitted=True))
         return answer if isinstance(answer, bytes) else None
 
@@ -465,7 +465,7 @@ class Town:
             for kind in ("vote", "ask", "start", "actuation"):
                 for record in store.find_by_kind(kind):
                     self.onlooker.see(record)
-            assert core.holdings.state.list_by_kind("misbehaviour") == [], (
+            assert core.record_set.state.list_by_kind("misbehaviour") == [], (
                 "somebody was shown to contradict itself"
             )
             for kind, rounds in (("permit", permits), ("refusal", refusals)):
@@ -473,7 +473,7 @@ class Town:
                     body: Any = decode_body(record)
                     rounds.add((body.intent, body.t))
                     if kind == "permit":
-                        check_permit(body, core.holdings)
+                        check_permit(body, core.record_set)
         assert not self.onlooker.twice, self.onlooker.twice
         assert not permits & refusals, "a permit and a refusal of one round"
 
@@ -483,7 +483,7 @@ class Town:
         for core in self.cores.values():
             assert core is not None
             for record in core.store.find_by_kind("actuation"):
-                held = core.holdings.get(record.id)
+                held = core.record_set.get(record.id)
                 slot = get_version_slot(held) if held is not None else None
                 if slot is not None:
                     assert slots.setdefault(slot, record.id) == record.id, f"two actuations of {slot}"

@@ -65,7 +65,7 @@ def s3_server(refusal: Callable[[dict[str, str]], int | None] | None = None) -> 
 
 @contextmanager
 def s3_process(folder: Path) -> Generator[dict[str, Any]]:
-    """As `s3_server`, for clients that hold Python's lock while they wait, as `deltalake` does."""
+    """As `run_s3_server`, for clients that hold Python's lock while they wait, as `deltalake` does."""
     (port,), log, wait = free_ports(1), folder / "moto.log", Wait(60)
     command = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)]
     child = start_process("moto", command, log, build_child_env())

@@ -103,11 +103,11 @@ def _read_records_once() -> None:
         return record_digest(record, name, seen), seen
 
     def remembered(record: Path, name: str, installed: measurement._InstallDirectory) -> bytes:
-        if not installed.place.startswith(environment):
+        if not installed.directory.startswith(environment):
             return record_digest(record, name, installed)
-        digest, seen = read(record, name, installed.place)
-        installed.rows += seen.rows
-        installed.doubted |= seen.doubted
+        digest, seen = read(record, name, installed.directory)
+        installed.record_rows += seen.record_rows
+        installed.possibly_edited |= seen.possibly_edited
         return digest
 
     measurement._hash_record_file = remembered

@@ -1,6 +1,6 @@
 """Many organizations in one process, on virtual time, over a bad network.
 
-The machines are the product's own (`Voter`, `Requester`, `Holdings`); here are only a clock, a heap of things
+The machines are the product's own (`Voter`, `Requester`, `RecordSet`); here are only a clock, a heap of things
 to come, and the faults. Everything random comes from one seed, so the same seed is the same run: `trace` is its
 digest. Liars are voters whose answers are bent before they are sent.
 """

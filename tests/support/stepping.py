@@ -57,7 +57,7 @@ async def submit(node: RunningNode, world: World, form: StepRequest) -> StepResp
 
 def settled(node: RunningNode, intent: bytes) -> bool:
     tracked = node.core.requester.get_tracked_intent(intent)
-    return tracked is not None and tracked.standing != "asking"
+    return tracked is not None and tracked.status != "asking"
 
 
 async def make(node: RunningNode, answer: StepResponse, content: bytes, columns: tuple[str, ...] = ()) -> str:

@@ -17,7 +17,7 @@ from structlog.testing import capture_logs
 from api_calls import make
 from audited import month, until
 from comity.attestation.authority.signing import SigningKey
-from comity.attestation.logs.notes import COSIGNS, Verifier, cosign, parse_checkpoint, parse_note
+from comity.attestation.logs.notes import COSIGNATURE_KEY_TYPE, Verifier, cosign, parse_checkpoint, parse_note
 from comity.node.client.audit_client import AuditClient
 from comity.node.node_dir.node_directory import NodeDirectory
 from command_line import comity
@@ -41,7 +41,7 @@ DELETE FROM records WHERE row >= (SELECT row FROM records WHERE {REFUSAL}); DELE
 """
 UNSIGN = "DELETE FROM checkpoints; DELETE FROM witnessed;"
 OUTSIDER = SigningKey.from_seed(bytes(32))
-OUTSIDE = Verifier("witness.example", COSIGNS, OUTSIDER.public_key)
+OUTSIDE = Verifier("witness.example", COSIGNATURE_KEY_TYPE, OUTSIDER.public_key)
 
 
 @dataclass

@@ -18,7 +18,7 @@ COLUMNS = ("inst", "time", "status", "age", "sex", "ph_ecog", "meal_cal", "age_d
 
 def permit_of(world: World, intent: SignedRecord, *offered: SignedRecord) -> SignedRecord:
     tracked = world.decide(intent, offered)
-    assert tracked.standing == "permitted", (tracked.causes, tracked.needs)
+    assert tracked.status == "permitted", (tracked.causes, tracked.needs)
     record: SignedRecord = tracked.permit.record
     return record
 

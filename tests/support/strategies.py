@@ -18,7 +18,7 @@ from comity.protocol.bodies.outcome import Extent, convert_indices_to_ranges
 from comity.protocol.limits import INT_MAX, INT_MIN
 from comity.protocol.pooling.terms import Column, TableTerms
 from comity.protocol.serialization.encoding import CanonicalStruct
-from comity.protocol.serialization.identifiers import SHOWN
+from comity.protocol.serialization.identifiers import PRINTABLE_PATTERN
 
 for module in pkgutil.walk_packages(protocol.__path__, "comity.protocol."):
     # Whatever else was imported: a form is there once its module is.
@@ -143,8 +143,10 @@ def _of_type(info: mi.Type) -> st.SearchStrategy[Any]:
 
 @functools.cache
 def _texts(pattern: str | None, low: int, high: int | None) -> st.SearchStrategy[str]:
-    if pattern == SHOWN:
-        seen = st.characters(exclude_categories=["Cs"]).filter(lambda c: re.match(SHOWN, c) is not None)
+    if pattern == PRINTABLE_PATTERN:
+        seen = st.characters(exclude_categories=["Cs"]).filter(
+            lambda c: re.match(PRINTABLE_PATTERN, c) is not None
+        )
         return st.text(seen, min_size=low, max_size=min(high or 24, 24))
     if pattern is not None:
         return st.from_regex(pattern, fullmatch=True).filter(lambda text: len(text) <= (high or 64))

@@ -1,6 +1,6 @@
 """Organizations in several coalitions: founded by the commands, and run as whole nodes beside the test's thread.
 
-Each coalition has a network in memory. `Organization` in `organizations` has real processes and libp2p.
+Each coalition has a network in memory. `OrganizationProcess` in `organizations` has real processes and libp2p.
 """
 
 from __future__ import annotations

@@ -215,7 +215,7 @@ def _forms(schema: Any, schemas: Any, given: str, known: Surface | None = None) 
 
 
 def _kinds(schema: Any) -> set[str]:
-    """Words about a schema: `text`, `StepForm`, `[]text` for a list, `[0]text` for a tuple, `{}text` for a map."""
+    """Words about a schema: `text`, `StepRequest`, `[]text` for a list, `[0]text` for a tuple, `{}text` for a map."""
     if "$ref" in schema:
         return {schema["$ref"].rpartition("/")[2]}
     if "anyOf" in schema:

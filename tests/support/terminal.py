@@ -114,7 +114,7 @@ class Terminal:
     def close(self) -> None:
         """End the nodes as Ctrl-C does.
 
-        `dagster dev` gives each of its processes a minute to end: what of it is left after `ENDS_S` is ended hard.
+        `dagster dev` gives each of its processes a minute to end: what of it is left after `EXIT_TIMEOUT_S` is ended hard.
         """
         for node in self.nodes:
             if node.poll() is None:

@@ -51,7 +51,7 @@ async def asked(
 
     def settled() -> bool:
         tracked = node.core.requester.get_tracked_intent(intent)
-        return tracked is not None and tracked.standing != "asking"
+        return tracked is not None and tracked.status != "asking"
 
     await node.service.wait_for_intent(intent, settled, 30)
     return await node.service.call(lambda: decisions.resolve_step_decision(node.core, intent))

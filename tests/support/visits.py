@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from comity.node.client import CodedReason, PermittedOutput
-from comity.node.client.permit_values import LISTED_BYTES, FilterListValues, PermitValues
+from comity.node.client.permit_values import LIST_HASH_BYTES, FilterListValues, PermitValues
 from comity.node.data_subjects.subject_index import hash_subject
 from permits import permit_of
 
 Columns = dict[str, list[Any]]
 UUID = "0a1b2c3d-0000-4000-8000-00000000abcd"
 _VALUES = PermitValues(
-    {"own": b"o" * 32}, {"gone": FilterListValues(b"k", hash_subject(b"k", "q")[:LISTED_BYTES])}
+    {"own": b"o" * 32}, {"gone": FilterListValues(b"k", hash_subject(b"k", "q")[:LIST_HASH_BYTES])}
 )
 
 

@@ -37,7 +37,7 @@ class Waiting:
         self.intents = sorted(made, key=lambda record: record.id)
         for intent in self.intents:
             tracked = self.world.decide(intent, (self.institute.evidence(intent),), by=INSTITUTE)
-            assert tracked.standing in ("deferred", "held")
+            assert tracked.status in ("deferred", "held")
         self.hear()
 
     def share(self, without: str) -> list[SignedRecord]:

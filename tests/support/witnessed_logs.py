@@ -75,7 +75,7 @@ def shown(author: SigningIdentity, origin: str, leaves: Sequence[bytes], old: in
 def add_records(core: CoalitionCore, count: int, random: Random) -> None:
     if core.is_disk_reverted:
         return
-    body, author = Observation(salt=NO_SALT, claim="check"), core.identity.author
+    body, author = Observation(salt=NO_SALT, claim="check"), core.identity.signing_identity
     subjects = [(random.randbytes(32),) for _ in range(count)]
     made = [
         author.create_record("observation", body, core.clock.now(), subject=s, outcome="passed")

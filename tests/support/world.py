@@ -1,7 +1,7 @@
 """A small world for tests: organizations with keys, a coalition, policies, credentials, and intents.
 
 Everything follows from names, so the same world has the same bytes in every run. Nothing here judges: it
-writes records with the product's own `Author` and hands them to the product.
+writes records with the product's own `SigningIdentity` and hands them to the product.
 """
 
 from __future__ import annotations

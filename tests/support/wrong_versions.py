@@ -36,12 +36,12 @@ def marks(node: RunningNode, version: bytes) -> list[Any]:
 
 def spoken_of(node: RunningNode, version: bytes) -> bool:
     """Whether a node has heard that a version was taken back."""
-    said = node.core.holdings.state.list_by_kind("actuation")
+    said = node.core.record_set.state.list_by_kind("actuation")
     return any(version in record.header.subject for record in said)
 
 
 def heard(node: RunningNode) -> frozenset[bytes]:
-    return frozenset(record.id for record in node.core.holdings.state if record.is_adverse())
+    return frozenset(record.id for record in node.core.record_set.state if record.is_adverse())
 
 
 A, B, C = f"{NORTH}/plain/a", f"{INSTITUTE}/plain/b", f"{SOUTH}/plain/c"

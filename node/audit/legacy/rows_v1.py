@@ -16,7 +16,7 @@ from comity.node.audit.rows import ReportRow
 from comity.node.audit.rows_from_records import IntentRowBuilder, RowSource, build_copy_row, sort_unique
 from comity.node.store.history import StoredRecord
 
-NOTE: Final = (
+LEGACY_FORMAT_NOTE: Final = (
     "this report uses the format of an earlier Comity version. It shows only the last permit for each request, omits"
     " declines that were later overturned, and does not include later findings about keys. Ask the member for a new"
     " report"
@@ -24,30 +24,30 @@ NOTE: Final = (
 
 
 def derive_v1_rows(
-    matter: RowSource, past: GovernanceHistory, findings: AdverseRecordFinder
+    row_source: RowSource, past: GovernanceHistory, findings: AdverseRecordFinder
 ) -> list[ReportRow]:
-    if matter.root.header.kind == "intent":
-        return list(_V1IntentRowBuilder(matter, past, findings).iter_rows())
-    row = build_copy_row(matter, past, _find_revocations(matter.root, matter))
+    if row_source.root.header.kind == "intent":
+        return list(_V1IntentRowBuilder(row_source, past, findings).iter_rows())
+    row = build_copy_row(row_source, past, _find_revocations(row_source.root, row_source))
     row.rows_made = 0
     return [row]
 
 
-def is_omitted_from_v1(row: ReportRow, shown: Sequence[ReportRow]) -> bool:
+def is_omitted_from_v1(row: ReportRow, v1_rows: Sequence[ReportRow]) -> bool:
     """Whether the rows of an asset in the first form lack a row of today, or contradict it."""
     if row.answer:
         return not any(
             {*row.approved_by} <= {*old.approved_by} and {*row.declined_by} <= {*old.declined_by}
-            for old in shown
+            for old in v1_rows
         )
-    return not any((old.decision, old.versions) == (row.decision, row.versions) for old in shown)
+    return not any((old.decision, old.versions) == (row.decision, row.versions) for old in v1_rows)
 
 
-def _find_revocations(record: StoredRecord, matter: RowSource) -> list[StoredRecord]:
+def _find_revocations(record: StoredRecord, row_source: RowSource) -> list[StoredRecord]:
     """The revocations of a record by any key of its organization."""
     return [
         other
-        for other in matter.about
+        for other in row_source.related
         if other.header.kind == "revocation"
         and record.id in other.header.subject
         and other.header.member == record.header.member
@@ -61,14 +61,14 @@ class _V1IntentRowBuilder(IntentRowBuilder):
             key=lambda decision: (decision.header.kind == "permit", decision.header.at, decision.id),
         )
         permits = [decision for decision in ordered if decision.header.kind == "permit"]
-        claiming = {claim.index: permit for permit in permits for claim in permit.body.claims}
+        permit_by_group = {claim.index: permit for permit in permits for claim in permit.body.claims}
         for index, group in enumerate(self.intent.body.classes):
-            decision = claiming.get(index) or (ordered[-1] if ordered else None)
+            decision = permit_by_group.get(index) or (ordered[-1] if ordered else None)
             row = self.build_base_row(index, group, decision)
             self._add_latest_approver_responses(row, decision)
             row.orchestrator = ""
             if decision is None:
-                is_withdrawn = bool(_find_revocations(self.intent, self.matter))
+                is_withdrawn = bool(_find_revocations(self.intent, self.row_source))
                 row.outcome = self.get_undecided_outcome(
                     row, is_withdrawn=is_withdrawn, is_declined=bool(row.declined_by)
                 )
@@ -77,13 +77,18 @@ class _V1IntentRowBuilder(IntentRowBuilder):
             yield row
 
     def _add_latest_approver_responses(self, row: ReportRow, decision: StoredRecord | None) -> None:
-        relied = self.get_evidence_ids(decision)
+        evidence_ids = self.get_evidence_ids(decision)
         approved, declined = set[str](), dict[str, str]()
-        for word in sorted(self.words, key=lambda answer: (answer.header.at, answer.id)):
-            who, stands = self.past.describe_approver(word), not _find_revocations(word, self.matter)
-            if word.body.claim == DECLINED and stands:
-                declined[who] = self.format_decline_reason(word)
-            elif word.header.outcome == "approved" and (stands if relied is None else word.id in relied):
+        for response in sorted(self.responses, key=lambda record: (record.header.at, record.id)):
+            who, is_active = (
+                self.past.describe_approver(response),
+                not _find_revocations(response, self.row_source),
+            )
+            if response.body.claim == DECLINED and is_active:
+                declined[who] = self.format_decline_reason(response)
+            elif response.header.outcome == "approved" and (
+                is_active if evidence_ids is None else response.id in evidence_ids
+            ):
                 approved.add(who)
                 declined.pop(who, None)
         row.approved_by, row.declined_by = sort_unique(approved), sort_unique(declined)

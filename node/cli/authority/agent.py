@@ -71,15 +71,15 @@ def _shorten_subject(subject: str, member: str) -> str:
 @register_command(app, "list", "comity agent list", "comity agent list --json")
 def list_agents(at: CommonOptions) -> None:
     """List the agents in all coalitions, with their status and who delegated to them."""
-    own = at.load_signing_context().read_config().member
+    own_member = at.load_signing_context().read_config().member
 
     def format_row(row: Any) -> Sequence[object]:
         in_force = (entry for entry in row["credentials"] if entry["state"] == "in force")
         newest = next(in_force, row["credentials"][0])
-        by = _shorten_subject(newest["delegators"][0], own) if newest["delegators"] else row["member"]
-        today = row["requests_today"] if row["member"] == own else "-"
+        by = _shorten_subject(newest["delegators"][0], own_member) if newest["delegators"] else row["member"]
+        today = row["requests_today"] if row["member"] == own_member else "-"
         return (
-            _shorten_subject(row["agent"], own),
+            _shorten_subject(row["agent"], own_member),
             _format_credential_state(newest),
             by,
             format_time_to_minute(newest["not_after"]),
@@ -127,18 +127,19 @@ def show_agent(
     )
 
 
-def _print_agent(out: Console, agent: AgentDetails, own: str) -> None:
+def _print_agent(out: Console, agent: AgentDetails, own_member: str) -> None:
     out.print(f"{agent['agent']}: {get_state_label(agent['state'])}")
     for row in agent["credentials"]:
         by = (
-            ", on behalf of ".join(_shorten_subject(name, own) for name in row["delegators"]) or row["member"]
+            ", on behalf of ".join(_shorten_subject(name, own_member) for name in row["delegators"])
+            or row["member"]
         )
         out.print(
             f"  {shorten_id(row['credential'])} in {row['coalition_name']}:"
             f" {_format_credential_state(row)}; delegated by {by}"
         )
         out.print(f"    {_format_credential_scope(row)}")
-    if agent["member"] != own:
+    if agent["member"] != own_member:
         out.print("This agent belongs to a partner, so its queries are recorded only on the partner's node.")
     elif not agent["calls"]:
         out.print("This agent has not made any tool calls.")
@@ -151,8 +152,8 @@ def _print_agent(out: Console, agent: AgentDetails, own: str) -> None:
             f"  {format_time(call['at'])} {call['tool']}: {_format_call_outcome(call)} ({call['request']})"
         )
         for argument_name, value in call["arguments"].items():
-            for place, line in enumerate(str(value).splitlines()):
-                out.print(f"    {'' if place else argument_name:8}| {line}")
+            for index, line in enumerate(str(value).splitlines()):
+                out.print(f"    {'' if index else argument_name:8}| {line}")
         if call["tables"]:
             out.print(f"    tables  | {', '.join(call['tables'])}")
     if agent["next"]:
@@ -167,16 +168,16 @@ def _print_agent(out: Console, agent: AgentDetails, own: str) -> None:
 
 
 def _format_credential_scope(row: AgentCredential) -> str:
-    reads, makes = (
+    reads, writes = (
         ", ".join(pattern.removeprefix(f"{row['member']}/") for pattern in patterns) or "nothing"
         for patterns in (row["reads"], row["makes"])
     )
     limits = [(row["requests_max"], "request", "per day"), (row["rows_max"], "row", "per result")]
     purposes = ", ".join(row["purposes"]) or "any purpose"
     return (
-        f"can read {reads}; can materialize {makes}; acting as {', '.join(row['classes'])}, for"
+        f"can read {reads}; can materialize {writes}; acting as {', '.join(row['classes'])}, for"
         f" {purposes}, in {', '.join(row['realms'])}, until {format_time_to_minute(row['not_after'])}"
-    ) + "".join(f"; {format_count(most, noun)} {per}" for most, noun, per in limits if most)
+    ) + "".join(f"; {format_count(maximum, noun)} {per}" for maximum, noun, per in limits if maximum)
 
 
 def _format_call_outcome(call: AgentCall) -> str:
@@ -192,16 +193,18 @@ def _format_call_outcome(call: AgentCall) -> str:
 
 def _list_own_agent_credentials(at: SigningOptions, name: str) -> list[AgentCredential]:
     """The credentials of an own agent, or of all own agents, in the coalitions that are meant."""
-    hand, client = at.load_signing_context(), _create_agent_client(at)
-    own = hand.read_config().member
+    signing, client = at.load_signing_context(), _create_agent_client(at)
+    own_member = signing.read_config().member
     agents = [client.get_agent(name, limit=1)] if name else client.list_agents()
-    if name and agents[0]["member"] != own:
+    if name and agents[0]["member"] != own_member:
         raise ConfigError(
             f"{agents[0]['agent']} belongs to a partner. Only that organization can suspend or restrict it."
         )
-    meant = hand.read_coalition_id().hex() if at.coalition and not os.environ.get("COMITY_COALITION") else ""
-    rows = (row for agent in agents if agent["member"] == own for row in agent["credentials"])
-    return [row for row in rows if meant in ("", row["coalition"])]
+    selected_coalition = (
+        signing.read_coalition_id().hex() if at.coalition and not os.environ.get("COMITY_COALITION") else ""
+    )
+    rows = (row for agent in agents if agent["member"] == own_member for row in agent["credentials"])
+    return [row for row in rows if selected_coalition in ("", row["coalition"])]
 
 
 def _build_agent_owner(at: SigningOptions, key: Path | None) -> AgentController:
@@ -212,9 +215,9 @@ def _build_agent_owner(at: SigningOptions, key: Path | None) -> AgentController:
 
 def _is_or_will_be_active(row: AgentCredential) -> bool:
     """Whether a credential counts now, or will count by itself."""
-    from comity.node.signing.agents import USABLE
+    from comity.node.signing.agents import USABLE_STATES
 
-    return row["state"] in USABLE or bool(row["suspended_until"])
+    return row["state"] in USABLE_STATES or bool(row["suspended_until"])
 
 
 @register_command(
@@ -249,8 +252,8 @@ def suspend(
 
     if bool(name) == every:
         raise ConfigError("Specify either one agent or --all.")
-    ends = parse_time_option("--until", until)
-    if until and ends <= now():
+    expires_at = parse_time_option("--until", until)
+    if until and expires_at <= now():
         raise ConfigError(f"--until {until} is in the past. The current time is {format_time(now())}.")
     owner = _build_agent_owner(at, key)
     # An agent that is suspended only through its delegator would go on when that suspension ends.
@@ -260,8 +263,8 @@ def suspend(
         if (_is_or_will_be_active(row) or (row["state"] == "suspended" and not row["suspensions"]))
         and (name or owner.find_suspending_identity(row) is not None)
     ]
-    verb = f"Suspended until {format_time(ends)}" if ends else "Suspended"
-    _publish_and_report(at, verb, rows, [owner.sign_suspension(row, ends) for row in rows], wait)
+    verb = f"Suspended until {format_time(expires_at)}" if expires_at else "Suspended"
+    _publish_and_report(at, verb, rows, [owner.sign_suspension(row, expires_at) for row in rows], wait)
 
 
 def _add_reissuing_command(verb: str, text: str, *examples: str) -> None:
@@ -368,14 +371,14 @@ def _publish_and_report(
     """Publish records in their order, and say who has acknowledged those that take something back."""
     from comity.node.signing.agents import wait_for_acknowledgments
 
-    hand = at.load_signing_context()
+    signing = at.load_signing_context()
     for record in signed:
-        hand.with_coalition(record.header.coalition).deliver(record, None)
-    taken_back = [record for record in signed if record.header.kind != "credential"]
+        signing.with_coalition(record.header.coalition).deliver(record, None)
+    suspensions = [record for record in signed if record.header.kind != "credential"]
     names = {row["coalition"]: row["coalition_name"] for row in rows}
-    reached = [
+    acknowledgments = [
         {**row, "coalition": names.get(coalition := (record.header.coalition or b"").hex(), coalition)}
-        for record, row in zip(taken_back, wait_for_acknowledgments(hand, taken_back, wait), strict=True)
+        for record, row in zip(suspensions, wait_for_acknowledgments(signing, suspensions, wait), strict=True)
     ]
     agents = sorted({row["subject"] for row in rows})
     new = {record.id.hex() for record in signed}
@@ -386,15 +389,15 @@ def _publish_and_report(
         if row["credential"] in new
     ]
     show_lines(
-        {"agents": agents, "suspensions": reached, "credentials": issued},
+        {"agents": agents, "suspensions": acknowledgments, "credentials": issued},
         at.as_json,
         f"{verb}: {', '.join(agents)}"
         if agents
         else "Nothing was suspended, because no active agents match.",
         *(f"  New permissions in {row['coalition_name']}: {_format_credential_scope(row)}" for row in issued),
-        *(f"  {line}" for line in dict.fromkeys(map(_format_acknowledgments, reached))),
+        *(f"  {line}" for line in dict.fromkeys(map(_format_acknowledgments, acknowledgments))),
     )
-    if wait and not all(row["effective"] for row in reached):
+    if wait and not all(row["effective"] for row in acknowledgments):
         raise typer.Exit(NEGATIVE)
 
 

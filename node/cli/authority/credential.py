@@ -240,7 +240,7 @@ def issue(
         sign_credential,
     )
 
-    hand = at.load_signing_context().with_record_coalition(under or previous)
+    signing = at.load_signing_context().with_record_coalition(under or previous)
     options = CredentialOptions(
         subject=subject,
         kind=kind,
@@ -258,17 +258,19 @@ def issue(
         requests_max=requests_per_day,
         rows_max=rows_per_answer,
     )
-    record, body = sign_credential(hand, options, under=under, key=key, organization_key=at.organization_key)
-    warnings = list_credential_warnings(hand, body, named=bool(asset or read))
-    warnings += list_widened_scope_warnings(hand, previous, body)
+    record, body = sign_credential(
+        signing, options, under=under, key=key, organization_key=at.organization_key
+    )
+    warnings = list_credential_warnings(signing, body, named=bool(asset or read))
+    warnings += list_widened_scope_warnings(signing, previous, body)
     print_warnings(warnings, strict=strict)
-    done = hand.deliver(record, out, publish=out is None or publish) | {"warnings": warnings}
-    value = {"credential": record.id.hex(), "subject": body.subject, "not_after": body.not_after} | done
+    delivery = signing.deliver(record, out, publish=out is None or publish) | {"warnings": warnings}
+    value = {"credential": record.id.hex(), "subject": body.subject, "not_after": body.not_after} | delivery
 
     print_output(value, at.as_json, lambda console: _print_issued_credential(console, record, body, value))
 
 
-def list_credential_warnings(hand: SigningContext, body: Credential, *, named: bool) -> list[str]:
+def list_credential_warnings(signing: SigningContext, body: Credential, *, named: bool) -> list[str]:
     """Return warnings about parts of a credential that have no effect, or perhaps not the intended one.
 
     Args:
@@ -277,7 +279,7 @@ def list_credential_warnings(hand: SigningContext, body: Credential, *, named: b
     from comity.node.signing.known_names import load_known_names
     from comity.protocol.decision_inputs.extracts import get_extract_source
 
-    known = load_known_names(hand)
+    known = load_known_names(signing)
     warnings: list[str] = []
     if known is not None:
         warnings += known.list_class_warnings(body.classes) + known.list_purpose_warnings(body.purposes)
@@ -293,24 +295,24 @@ def list_credential_warnings(hand: SigningContext, body: Credential, *, named: b
 
 
 def _print_issued_credential(
-    console: Console, record: SignedRecord, body: Credential, done: dict[str, Any]
+    console: Console, record: SignedRecord, body: Credential, delivery: dict[str, Any]
 ) -> None:
     from comity.protocol.decision_inputs.extracts import get_extract_source
 
-    named = [
+    asset_labels = [
         f"extracts of {get_extract_source(asset)}" if get_extract_source(asset) else asset
         for asset in body.assets
     ]
     console.print(f"Credential {record.id.hex()}")
-    console.print(f"  {body.subject} can {', '.join(body.actions)} {', '.join(named)}")
+    console.print(f"  {body.subject} can {', '.join(body.actions)} {', '.join(asset_labels)}")
     purposes = f", for {', '.join(body.purposes)} only" if body.purposes else ", for any purpose"
     console.print(
         f"  acting as {', '.join(body.classes)}{purposes}, in {', '.join(body.realms)},"
         f" until {format_time(body.not_after)}"
     )
-    if "file" in done:
-        console.print(f"  Saved to {done['file']}")
-    if done["published"]:
+    if "file" in delivery:
+        console.print(f"  Saved to {delivery['file']}")
+    if delivery["published"]:
         console.print("  Published. All members will receive it.")
     if body.subject_kind == "automation" and "production" in body.realms:
         console.print("  If it was issued to the node's own key, runs without a launch ticket will use it.")
@@ -323,7 +325,7 @@ def _print_issued_credential(
     "list",
     "comity credential list",
     "comity credential list --member clinic-south.example",
-    in_each=True,
+    per_coalition=True,
     option_help={
         "asset": "Only show credentials that cover assets matching this pattern.",
         "data_class": "Only show credentials with this authority class.",
@@ -407,17 +409,19 @@ def revoke(
         wait_for_revocation,
     )
 
-    hand = at.load_signing_context().with_record_coalition(credential)
-    before = fetch_state_before_revocation(hand, credential)
+    signing = at.load_signing_context().with_record_coalition(credential)
+    before = fetch_state_before_revocation(signing, credential)
     record = sign_revocation(
-        hand, credential, reason, under=under, key=key, organization_key=at.organization_key
+        signing, credential, reason, under=under, key=key, organization_key=at.organization_key
     )
-    elsewhere, signed = _prepare_counterpart_revocations(hand, credential, reason, at, signs=not (out or key))
-    gone = {twin["record"] for twin in elsewhere if twin["revocation"]}
-    before = replace(before, others=tuple(other for other in before.others if other not in gone))
-    done = hand.deliver(record, out, publish=out is None)
+    elsewhere, signed = _prepare_counterpart_revocations(
+        signing, credential, reason, at, should_sign=not (out or key)
+    )
+    revoked_ids = {counterpart["record"] for counterpart in elsewhere if counterpart["revocation"]}
+    before = replace(before, others=tuple(other for other in before.others if other not in revoked_ids))
+    delivery = signing.deliver(record, out, publish=out is None)
     for revocation in signed:
-        hand.with_coalition(revocation.header.coalition).deliver(revocation, None)
+        signing.with_coalition(revocation.header.coalition).deliver(revocation, None)
     value: dict[str, Any] = {
         "revocation": record.id.hex(),
         "revoked": record.header.subject[0].hex(),
@@ -425,10 +429,10 @@ def revoke(
         "already": before.revoked,
         "left": list(before.others),
         "elsewhere": elsewhere,
-    } | done
-    reach = wait_for_revocation(hand, record, wait) if wait and out is None else None
-    if reach is not None:
-        fields: Mapping[str, object] = reach
+    } | delivery
+    acknowledgment = wait_for_revocation(signing, record, wait) if wait and out is None else None
+    if acknowledgment is not None:
+        fields: Mapping[str, object] = acknowledgment
         value |= {name: fields[name] for name in ("acknowledged", "missing", "quorum", "effective")}
 
     def print_revocation(console: Console) -> None:
@@ -438,19 +442,21 @@ def revoke(
         members = ", ".join(value.get("told", ())) or "no other members"
         where = f"saved to {out}" if out is not None else f"published and sent to {members}"
         console.print(f"  Revocation record {record.id.hex()} was {where}.")
-        for twin in elsewhere:
+        for counterpart in elsewhere:
             state = (
-                "was also revoked" if twin["revocation"] else "is still active and must be revoked separately"
+                "was also revoked"
+                if counterpart["revocation"]
+                else "is still active and must be revoked separately"
             )
             console.print(
-                f"  The matching credential {shorten_id(twin['record'])} in {twin['coalition']} {state}."
+                f"  The matching credential {shorten_id(counterpart['record'])} in {counterpart['coalition']} {state}."
             )
         _print_remaining_credentials(console, before.others, is_automation=before.automation)
-        if reach is not None:
-            console.print(f"  {_format_revocation_progress(reach)}")
+        if acknowledgment is not None:
+            console.print(f"  {_format_revocation_progress(acknowledgment)}")
 
     print_output(value, at.as_json, print_revocation)
-    if reach is not None and not reach["effective"]:
+    if acknowledgment is not None and not acknowledgment["effective"]:
         raise typer.Exit(1)
 
 
@@ -472,7 +478,7 @@ def _print_remaining_credentials(console: Console, others: tuple[str, ...], *, i
 
 
 def _prepare_counterpart_revocations(
-    hand: SigningContext, named: str, reason: str, at: SigningOptions, *, signs: bool
+    signing: SigningContext, credential: str, reason: str, at: SigningOptions, *, should_sign: bool
 ) -> tuple[list[dict[str, str]], list[SignedRecord]]:
     """List the renewals of a credential, and the records for the same holder and key in other coalitions.
 
@@ -481,21 +487,21 @@ def _prepare_counterpart_revocations(
     from comity.node.signing.counterparts import find_counterpart_records, find_linked_renewals
     from comity.node.signing.credentials import sign_record_revocation
 
-    record = hand.load_record(named)
-    renewed = find_linked_renewals(hand, record) if signs else []
+    record = signing.load_record(credential)
+    renewed = find_linked_renewals(signing, record) if should_sign else []
     others = [
         *renewed,
-        *(find_counterpart_records(hand, record) if hand.home.has_multiple_coalitions else ()),
+        *(find_counterpart_records(signing, record) if signing.home.has_multiple_coalitions else ()),
     ]
-    chosen = renewed if at.coalition or not signs else others
-    author = hand.load_organization_identity(at.organization_key, None) if chosen else None
+    chosen = renewed if at.coalition or not should_sign else others
+    identity = signing.load_organization_identity(at.organization_key, None) if chosen else None
     rows, signed = list[dict[str, str]](), list["SignedRecord"]()
     for counterpart in others:
         coalition, revocation = counterpart.header.coalition, ""
-        if author is not None and counterpart in chosen:
-            signed.append(sign_record_revocation(replace(author, coalition=coalition), counterpart, reason))
+        if identity is not None and counterpart in chosen:
+            signed.append(sign_record_revocation(replace(identity, coalition=coalition), counterpart, reason))
             revocation = signed[-1].id.hex()
-        name = hand.with_coalition(coalition).read_coalition_file().name
+        name = signing.with_coalition(coalition).read_coalition_file().name
         rows.append({"coalition": name, "record": counterpart.id.hex(), "revocation": revocation})
     return rows, signed
 
@@ -515,7 +521,7 @@ def _format_revocation_progress(row: RevocationEntry) -> str:
     "revocations",
     "comity credential revocations",
     "comity credential revocations --json",
-    in_each=True,
+    per_coalition=True,
     option_help={
         "data_class": "Only show revocations and suspensions of credentials with this authority class.",
         "outcome": "Only show entries of this kind: `revocation` or `suspension`.",

@@ -129,21 +129,21 @@ def key_show(
     from comity.node.node_dir import remembered_devices
     from comity.node.node_dir.keystore import convert_public_key_to_dict
 
-    hand = at.load_signing_context(passphrase_file)
-    place = hand.resolve_key_location(key)
+    signing = at.load_signing_context(passphrase_file)
+    location = signing.resolve_key_location(key)
     if remember:
-        hand.require_node_directory()
-        if isinstance(place, Path):
+        signing.require_node_directory()
+        if isinstance(location, Path):
             raise ConfigError("--remember requires a pkcs11: or command: URI, not a file path.")
-        place.check_can_sign()
-        remembered_devices.remember_device(hand.home, place)
-    value = convert_public_key_to_dict(load_organization_keys([place], hand.passphrase)[0][0])
+        location.check_can_sign()
+        remembered_devices.remember_device(signing.home, location)
+    value = convert_public_key_to_dict(load_organization_keys([location], signing.passphrase)[0][0])
     lines = (
         f"Suite:      {value['suite']}",
         f"Public key: {value['public']}",
         f"Key ID:     {value['key_id']}",
     )
-    note = [f"Saved the key's URI in {hand.home.path}."] if remember else []
+    note = [f"Saved the key's URI in {signing.home.path}."] if remember else []
     show_lines(value, at.as_json, *lines, *note)
 
 
@@ -228,23 +228,24 @@ def stolen(
     To replace the node's key, pass `node`. The node must be running so that it can announce its new keys to
     the other members. The old keys are revoked when you restart the node.
     """
-    doubted = _parse_compromise_time(since)
+    compromised_since = _parse_compromise_time(since)
     if whose == NODE:
-        _renew_node_key(at, days=days, since=doubted)
+        _renew_node_key(at, days=days, since=compromised_since)
         return
-    _replace_holder_key(at, whose, new, reason="key_stolen", since=doubted)
+    _replace_holder_key(at, whose, new, reason="key_stolen", since=compromised_since)
 
 
 def _parse_compromise_time(since: str) -> int:
     """Parse `--since` to seconds since 1970. Refuse a future time: the thief's signatures until then would count."""
     from comity.node.signing.context import now
 
-    doubted = parse_time_option("--since", since)
-    if doubted > now():
+    compromised_since = parse_time_option("--since", since)
+    if compromised_since > now():
         raise ConfigError(
-            f"--since {format_time(doubted)} is in the future. The current time is {format_time(now())} (UTC)."
+            f"--since {format_time(compromised_since)} is in the future."
+            f" The current time is {format_time(now())} (UTC)."
         )
-    return doubted
+    return compromised_since
 
 
 def _renew_node_key(
@@ -254,37 +255,37 @@ def _renew_node_key(
     from comity.node.node_dir.node_directory import ORGANIZATION_KEY
     from comity.node.node_dir.restore_history import describe_restore, format_confirm_command, read_restores
 
-    hand = at.load_signing_context()
+    signing = at.load_signing_context()
     theft = KeyTheft(since) if since is not None else None
-    renewed = renew_node_keys(hand, at.organization_key, days=days, again=again, taken=theft)
+    renewal = renew_node_keys(signing, at.organization_key, days=days, again=again, theft=theft)
 
     def print_result(out: Console) -> None:
-        has = "Created a new key" if renewed.new_key else "Kept the existing key"
-        out.print(f"{has} for the node in {hand.home.path}.")
-        print_key_renewal(out, hand, renewed)
-        if has_dropped_key(hand.home):
+        action = "Created a new key" if renewal.new_key else "Kept the existing key"
+        out.print(f"{action} for the node in {signing.home.path}.")
+        print_key_renewal(out, signing, renewal)
+        if has_dropped_key(signing.home):
             out.print(
                 "The old organization key is no longer valid in any coalition, but it is needed to restore"
                 " earlier backups."
             )
             out.print(
                 "Create a new backup, and then delete the old key:",
-                f"  rm {quote_for_shell(hand.home.get_key_path(ORGANIZATION_KEY))}",
+                f"  rm {quote_for_shell(signing.home.get_key_path(ORGANIZATION_KEY))}",
             )
-        if not renewed.new_key:
+        if not renewal.new_key:
             return
-        if renewed.running:
+        if renewal.running:
             out.print(
                 "The node is still using the old key. Restart it now:", "  systemctl restart comity-node"
             )
         else:
             out.print(
                 "The node will use the new key the next time it starts:",
-                f"  comity node start --home {hand.home.quoted_path}",
+                f"  comity node start --home {signing.home.quoted_path}",
             )
-        if renewed.set_back:
+        if renewal.is_disk_reverted:
             out.print(
-                f"This key rotation is treated as a restore. {describe_restore(read_restores(hand.home)[-1])}"
+                f"This key rotation is treated as a restore. {describe_restore(read_restores(signing.home)[-1])}"
             )
             out.print(
                 "Row filter lists and credentials for people and agents are now on hold. Run `comity node"
@@ -292,71 +293,71 @@ def _renew_node_key(
             )
             out.print(
                 "Reapply the lost changes, and then confirm the restore:",
-                f"  {format_confirm_command(hand.home)}",
+                f"  {format_confirm_command(signing.home)}",
             )
 
-    print_output(convert_key_renewal_to_json(renewed), at.as_json, print_result)
+    print_output(convert_key_renewal_to_json(renewal), at.as_json, print_result)
 
 
-def convert_key_renewal_to_json(renewed: KeyRenewal) -> dict[str, Any]:
+def convert_key_renewal_to_json(renewal: KeyRenewal) -> dict[str, Any]:
     return {
-        "new_key": renewed.new_key,
-        "certificate": renewed.certificate.id.hex(),
-        "again": [{"kind": r.header.kind, "record": r.id.hex()} for r in renewed.again],
+        "new_key": renewal.new_key,
+        "certificate": renewal.certificate.id.hex(),
+        "again": [{"kind": r.header.kind, "record": r.id.hex()} for r in renewal.reissued],
         "void": [
             {"kind": r.header.kind, "name": r.header.name, "at": r.header.at, "record": r.id.hex()}
-            for r in renewed.void
+            for r in renewal.void
         ],
-        "revocations": [record.id.hex() for record in renewed.revocations],
-        "running": renewed.running,
-        "delegated_anew": list(renewed.delegated_anew),
-        "automation": renewed.automation,
-        "unknown_to_others": renewed.unknown,
-        "set_back": renewed.set_back,
+        "revocations": [record.id.hex() for record in renewal.revocations],
+        "running": renewal.running,
+        "delegated_anew": list(renewal.needs_redelegation),
+        "automation": renewal.automation,
+        "unknown_to_others": renewal.is_transport_key_unknown,
+        "set_back": renewal.is_disk_reverted,
     }
 
 
-def print_key_renewal(out: Console, hand: SigningContext, renewed: KeyRenewal) -> None:
-    for record in renewed.again:
+def print_key_renewal(out: Console, signing: SigningContext, renewal: KeyRenewal) -> None:
+    for record in renewal.reissued:
         what = record.header.kind.replace("_", " ")
         out.print(f"  Re-signed {what} {record.header.name} {shorten_id(record.id.hex())}")
-    if any(record.header.kind == "credential" for record in renewed.again):
+    if any(record.header.kind == "credential" for record in renewal.reissued):
         out.print(
             "  The re-signed credentials have new IDs. Their holders must use them instead of their old"
             " credential files."
         )
-    for record in renewed.void:
+    for record in renewal.void:
         what = record.header.kind.replace("_", " ")
         out.print(
             f"  No longer valid because its signing key was removed: {what} {record.header.name}"
             f" {shorten_id(record.id.hex())}, signed {format_time(record.header.at)}"
         )
-    if renewed.void:
-        named = "" if hand.home.devices.exists() else " --organization-key FILE"
+    if renewal.void:
+        key_option = "" if signing.home.devices.exists() else " --organization-key FILE"
         out.print(
             "  To re-sign a record that you recognize as yours, run:",
-            f"    comity key renew --home {hand.home.quoted_path}{named} --re-sign ID",
+            f"    comity key renew --home {signing.home.quoted_path}{key_option} --re-sign ID",
         )
-    if renewed.revocations:
+    if renewal.revocations:
         out.print(
-            f"  {format_count(len(renewed.revocations), 'record')} certifying the old key will be revoked when"
+            f"  {format_count(len(renewal.revocations), 'record')} certifying the old key will be revoked when"
             " the node starts."
         )
-    for subject in renewed.delegated_anew:
+    for subject in renewal.needs_redelegation:
         out.print(
             f"  The credential for {subject} was delegated from one of these records, so its delegator must"
             " reissue it."
         )
-    if renewed.unknown:
+    if renewal.is_transport_key_unknown:
         out.print(
             "  The node also has a new transport key, which the other members don't know yet. Send the"
             " following file to one of them, and ask them to run `comity coalition join FILE` with it:"
         )
-        out.print(f"    {hand.home.coalition}")
-    if renewed.automation:
+        out.print(f"    {signing.home.coalition}")
+    if renewal.automation:
         out.print(
-            f"  {hand.home.config} still refers to the old credential. Set automation ="
-            f' "{renewed.automation}" in that file, and restart the node.'
+            f"  {signing.home.config} still refers to the old credential. Set automation ="
+            f' "{renewal.automation}" in that file, and restart the node.'
         )
 
 
@@ -371,24 +372,26 @@ def _replace_holder_key(at: SigningOptions, whose: str, new: Path | None, *, rea
             " members must also sign. For instructions, run:",
             command="comity coalition rekey --help",
         )
-    hand = at.load_signing_context()
+    signing = at.load_signing_context()
     # Check this before anything is signed: without a node, no member would learn of the records.
-    list_coalition_contexts(hand)[0].create_operator_client().get_status()
-    change = replace_key(hand, whose, new, at.organization_key, reason=reason, since=since)
-    for record in (*(back for _, back in change.revoked), *change.issued):
-        hand.deliver(record, None)
+    list_coalition_contexts(signing)[0].create_operator_client().get_status()
+    change = replace_key(signing, whose, new, at.organization_key, reason=reason, since=since)
+    for record in (*(revocation for _, revocation in change.revoked), *change.issued):
+        signing.deliver(record, None)
     value = {
-        "revoked": [{"credential": r.id.hex(), "revocation": back.id.hex()} for r, back in change.revoked],
+        "revoked": [
+            {"credential": r.id.hex(), "revocation": revocation.id.hex()} for r, revocation in change.revoked
+        ],
         "issued": [record.id.hex() for record in change.issued],
         "to_delegate": list(change.to_delegate),
     }
 
     def print_result(out: Console) -> None:
-        for record, back in change.revoked:
+        for record, revocation in change.revoked:
             subject = decode_credential_body(record).subject
             out.print(
                 f"Revoked credential {shorten_id(record.id.hex())} for {subject} (revocation"
-                f" {shorten_id(back.id.hex())})"
+                f" {shorten_id(revocation.id.hex())})"
             )
         for record in change.issued:
             body = decode_credential_body(record)

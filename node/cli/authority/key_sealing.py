@@ -50,20 +50,22 @@ def seal(
     from comity.node.node_dir.sealing_secrets import read_current_sealing_secret
     from comity.steps.storage.files import sealing_in_place
 
-    hand = load_signing_context(home, None)
-    hand.require_node_directory()
-    with show_progress("sealing", as_json=as_json) as shown:
+    signing = load_signing_context(home, None)
+    signing.require_node_directory()
+    with show_progress("sealing", as_json=as_json) as progress:
         sealer = sealing_in_place.InPlaceSealer(
-            hand.create_reader_client(), hand.read_config().member, read_current_sealing_secret(hand.home)
+            signing.create_reader_client(),
+            signing.read_config().member,
+            read_current_sealing_secret(signing.home),
         )
-        done = sealer.seal(place, shown.update)
-    line = f"Sealed {format_count(done.changed, 'file')} ({done.already} already sealed)."
-    if not (done.changed or done.already or done.problems):
+        result = sealer.seal(place, progress.update)
+    line = f"Sealed {format_count(result.changed, 'file')} ({result.already} already sealed)."
+    if not (result.changed or result.already or result.problems):
         line = (
             f"Nothing was sealed. {place} contains no recorded versions of your assets that an active policy"
             " requires to be sealed."
         )
-    _print_sealing_result(done, line, as_json=as_json)
+    _print_sealing_result(result, line, as_json=as_json)
 
 
 @register_command(app, "unseal", "comity key unseal own", "comity key unseal own --backup comity.backup")
@@ -99,9 +101,9 @@ def unseal(
     from comity.steps.storage.files import sealing_in_place
 
     if backup is None:
-        hand = load_signing_context(home)
-        hand.require_node_directory()
-        secrets = list(read_all_sealing_secrets(hand.home).values())
+        signing = load_signing_context(home)
+        signing.require_node_directory()
+        secrets = list(read_all_sealing_secrets(signing.home).values())
     else:
         secrets = read_sealing_secrets(backup)
     if not secrets:
@@ -109,14 +111,14 @@ def unseal(
             f"No secret for decrypting sealed files was found in {backup or 'the node directory'}. Specify a"
             " newer backup with --backup."
         )
-    with show_progress("unsealing", as_json=as_json) as shown:
-        done = sealing_in_place.unseal(
-            folder, {compute_secret_id(secret): secret for secret in secrets}, shown.update
+    with show_progress("unsealing", as_json=as_json) as progress:
+        result = sealing_in_place.unseal(
+            folder, {compute_secret_id(secret): secret for secret in secrets}, progress.update
         )
-    _print_sealing_result(done, f"Unsealed {format_count(done.changed, 'file')}.", as_json=as_json)
+    _print_sealing_result(result, f"Unsealed {format_count(result.changed, 'file')}.", as_json=as_json)
 
 
-def _print_sealing_result(done: SealingResult, headline: str, *, as_json: bool) -> None:
-    show_lines(asdict(done), as_json, headline, *(f"Skipped: {problem}" for problem in done.problems))
-    if done.problems:
+def _print_sealing_result(result: SealingResult, headline: str, *, as_json: bool) -> None:
+    show_lines(asdict(result), as_json, headline, *(f"Skipped: {problem}" for problem in result.problems))
+    if result.problems:
         raise typer.Exit(NEGATIVE)

@@ -63,16 +63,19 @@ def share(
     from comity.node.node_dir.private_files import write_file
     from comity.node.signing.known_names import list_requested_purpose_warnings
 
-    hand = at.load_signing_context()
-    hand.require_node_directory()
+    signing = at.load_signing_context()
+    signing.require_node_directory()
     require_unused_path(out, force=False)
-    coalitions = _select_key_coalition_ids(hand, at.coalition, purpose, is_new=new)
-    key = (None if new else load_shared_key(hand.home, purpose, coalitions)) or secrets.token_bytes(
+    coalitions = _select_key_coalition_ids(signing, at.coalition, purpose, is_new=new)
+    key = (None if new else load_shared_key(signing.home, purpose, coalitions)) or secrets.token_bytes(
         SECRET_BYTES
     )
     write_file(out, encode_shared_key_file(purpose, key), replace=False)
     print_warnings(
-        [*_store_shared_key(hand, purpose, coalitions, key), *list_requested_purpose_warnings(hand, purpose)],
+        [
+            *_store_shared_key(signing, purpose, coalitions, key),
+            *list_requested_purpose_warnings(signing, purpose),
+        ],
         strict=False,
     )
     show_lines(
@@ -85,7 +88,7 @@ def share(
     )
 
 
-@register_command(app, "import", "comity key import study.key", former="take")
+@register_command(app, "import", "comity key import study.key", former_name="take")
 def import_key(
     at: CommonOptions,
     file: Annotated[
@@ -97,16 +100,16 @@ def import_key(
     from comity.node.client.permit_values import compute_pseudonym_key_id
     from comity.node.node_dir.data_keys import load_shared_key, read_shared_key_file
 
-    hand = at.load_signing_context()
-    hand.require_node_directory()
+    signing = at.load_signing_context()
+    signing.require_node_directory()
     purpose, key = read_shared_key_file(file)
-    coalitions = _select_key_coalition_ids(hand, at.coalition, purpose, is_new=new)
-    if not new and load_shared_key(hand.home, purpose, coalitions) not in (None, key):
+    coalitions = _select_key_coalition_ids(signing, at.coalition, purpose, is_new=new)
+    if not new and load_shared_key(signing.home, purpose, coalitions) not in (None, key):
         raise ConfigError(
             f"This node already has a different key for purpose {purpose}. Use --new to replace it. New"
             " pseudonyms will then no longer match existing ones."
         )
-    print_warnings(_store_shared_key(hand, purpose, coalitions, key), strict=False)
+    print_warnings(_store_shared_key(signing, purpose, coalitions, key), strict=False)
     line = (
         f"Imported key {compute_pseudonym_key_id(key).hex()} for purpose {purpose}. Delete {file},"
         " and create a new backup of"
@@ -115,7 +118,9 @@ def import_key(
     show_lines({"purpose": purpose, "key": compute_pseudonym_key_id(key).hex()}, at.as_json, line)
 
 
-def _select_key_coalition_ids(hand: SigningContext, named: str, purpose: str, *, is_new: bool) -> list[bytes]:
+def _select_key_coalition_ids(
+    signing: SigningContext, coalition_name: str, purpose: str, *, is_new: bool
+) -> list[bytes]:
     """The ids of the coalition that a key is for, and of its predecessors. By default it is the one with partners.
 
     It is empty if the home has no coalition, or if the key of an earlier release serves all.
@@ -128,13 +133,15 @@ def _select_key_coalition_ids(hand: SigningContext, named: str, purpose: str, *,
     from comity.node.coalition.memberships import list_memberships
     from comity.node.node_dir.data_keys import has_only_unscoped_key
 
-    joined = [entry for entry in list_memberships(hand.home) if entry.file.epochs]
-    if not joined or (not named and not is_new and has_only_unscoped_key(hand.home, purpose)):
+    joined = [entry for entry in list_memberships(signing.home) if entry.file.epochs]
+    if not joined or (not coalition_name and not is_new and has_only_unscoped_key(signing.home, purpose)):
         return []
-    present = (entry for entry in joined if entry.belonging.part == "member")
+    present = (entry for entry in joined if entry.summary.part == "member")
     partners = [entry for entry in present if len(entry.file.current_members) > 1]
-    meant = select_coalition([entry.belonging for entry in (joined if named else partners or joined)], named)
-    file, ids = next((entry.file for entry in joined if entry.belonging == meant), None), list[bytes]()
+    selected = select_coalition(
+        [entry.summary for entry in (joined if coalition_name else partners or joined)], coalition_name
+    )
+    file, ids = next((entry.file for entry in joined if entry.summary == selected), None), list[bytes]()
     while file is not None and file.coalition is not None:
         ids.append(file.coalition)
         before = decode_epoch(file.epochs[0]).founded_from
@@ -143,12 +150,14 @@ def _select_key_coalition_ids(hand: SigningContext, named: str, purpose: str, *,
     return ids
 
 
-def _store_shared_key(hand: SigningContext, purpose: str, coalitions: list[bytes], key: bytes) -> list[str]:
+def _store_shared_key(
+    signing: SigningContext, purpose: str, coalitions: list[bytes], key: bytes
+) -> list[str]:
     """Keep a key for the first of some coalitions, unless it serves there already. Returns warnings."""
     from comity.node.node_dir.data_keys import get_shared_key_path, load_shared_key
     from comity.node.node_dir.private_files import write_file
 
-    home, unbound = hand.home, get_shared_key_path(hand.home, purpose)
+    home, unbound = signing.home, get_shared_key_path(signing.home, purpose)
     if load_shared_key(home, purpose, coalitions) != key:
         write_file(get_shared_key_path(home, purpose, next(iter(coalitions), None)), key)
         if coalitions and not home.has_multiple_coalitions:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from comity.node.client.agent_client import AgentClient
 
 app = create_command_group()
-VARIABLES_BYTES_MAX: Final = 65_536
+ENV_FILE_BYTES_MAX: Final = 65_536
 
 
 @register_command(app, "mcp", "comity mcp --key agent.pem")
@@ -48,14 +48,14 @@ def mcp(
     from comity.node.node_dir.private_files import read_file
     from comity.node.signing.context import make_passphrase_reader
 
-    author = load_signing_identity(key, "", passphrase=make_passphrase_reader(passphrase_file))
-    beside = key.with_name(f"{key.name.removesuffix('.pem')}.env")
+    identity = load_signing_identity(key, "", passphrase=make_passphrase_reader(passphrase_file))
+    env_file = key.with_name(f"{key.name.removesuffix('.pem')}.env")
 
     def create_client() -> AgentClient:
         """Read for each call, so that a renewed token needs no restart."""
         variables: Any = os.environ
-        if beside.exists():
-            lines = read_file(beside, VARIABLES_BYTES_MAX)[0].decode("utf-8-sig", "replace").splitlines()
+        if env_file.exists():
+            lines = read_file(env_file, ENV_FILE_BYTES_MAX)[0].decode("utf-8-sig", "replace").splitlines()
             variables = {name.strip(): value for name, _, value in (line.partition("=") for line in lines)}
         access = read_worker_access(variables) if at.home is None else None
         if access is not None:
@@ -63,9 +63,9 @@ def mcp(
         home = find_node_directory(at.home, os.environ)
         if not os.access(home.config, os.R_OK):
             raise ConfigError(
-                f"No node is configured for this agent. Ask the node's operator to create {beside} with:",
+                f"No node is configured for this agent. Ask the node's operator to create {env_file} with:",
                 command="comity worker issue NAME --agent --out FILE",
             )
         return AgentClient(NodeClient.from_directory(home.path))
 
-    serve(ToolCaller(author, create_client))
+    serve(ToolCaller(identity, create_client))

@@ -90,28 +90,28 @@ def approve(
     """
     from comity.node.signing.approvals_and_tickets import build_intent_for_display, list_approval_warnings
 
-    hand = at.load_signing_context(passphrase_file)
-    intent_id = hand.resolve_record_id(intent, "intent")
+    signing = at.load_signing_context(passphrase_file)
+    intent_id = signing.resolve_record_id(intent, "intent")
     if withdraw and decline is not None:
         raise ConfigError("--decline and --withdraw cannot be used together.")
     if withdraw:
-        _withdraw_approvals_and_declines(hand, intent_id, key, credential, out, as_json=at.as_json)
+        _withdraw_approvals_and_declines(signing, intent_id, key, credential, out, as_json=at.as_json)
         return
-    signed_intent = hand.load_record(intent_id)
-    shown = build_intent_for_display(hand.create_reader_client().get_intent(intent_id), signed_intent)
-    if newer := shown.get("replaced_by"):
+    signed_intent = signing.load_record(intent_id)
+    details = build_intent_for_display(signing.create_reader_client().get_intent(intent_id), signed_intent)
+    if newer := details.get("replaced_by"):
         raise ConfigError(
             f"Nothing was signed. Intent {intent_id[:16]} was replaced because its run submitted a new"
             f" request. Rerun this command with the new intent ID: {newer}"
         )
-    held = _find_credential_for_intent(hand, credential, signed_intent)
-    holder = hand.load_holder_identity(key, held)
+    credential_record = _find_credential_for_intent(signing, credential, signed_intent)
+    holder = signing.load_holder_identity(key, credential_record)
     if decline is not None:
-        _require_can_decline(shown, holder.signer.key_id.hex(), held.id.hex(), decline)
-    notes = list_approval_warnings(shown, held)
+        _require_can_decline(details, holder.signer.key_id.hex(), credential_record.id.hex(), decline)
+    notes = list_approval_warnings(details, credential_record)
 
     if not at.as_json:
-        print_intent(Console(), shown)
+        print_intent(Console(), details)
         for note in notes:
             Console().print(f"  Note: {note}")
     if not yes and not at.is_interactive:
@@ -121,25 +121,27 @@ def approve(
         )
     if not yes:
         require_confirmation("Approve this intent?" if decline is None else "Decline this intent?")
-    done = hand.deliver(
+    delivery = signing.deliver(
         _sign_approval_or_decline(holder, signed_intent, hours, decline), out, publish=out is None
     )
-    done |= {"intent": intent_id, "notes": notes}
-    _print_signed_response(hand, done, out, declined=decline is not None, as_json=at.as_json)
+    delivery |= {"intent": intent_id, "notes": notes}
+    _print_signed_response(signing, delivery, out, declined=decline is not None, as_json=at.as_json)
 
 
-def _find_credential_for_intent(hand: SigningContext, named: str, intent: SignedRecord) -> SignedRecord:
+def _find_credential_for_intent(
+    signing: SigningContext, credential: str, intent: SignedRecord
+) -> SignedRecord:
     """Return the named credential, or that of the same person in the coalition of the intent."""
     from comity.node.signing.counterparts import load_credentials_for_run
 
-    credentials = load_credentials_for_run(hand, named)
+    credentials = load_credentials_for_run(signing, credential)
     for record in credentials:
         if record.header.coalition == intent.header.coalition:
             return record
-    if hand.home.has_multiple_coalitions:
-        name = hand.with_coalition(intent.header.coalition).read_coalition_file().name
+    if signing.home.has_multiple_coalitions:
+        name = signing.with_coalition(intent.header.coalition).read_coalition_file().name
         raise ConfigError(
-            f"The intent belongs to the coalition {name}, but the holder of {named} has no credential in"
+            f"The intent belongs to the coalition {name}, but the holder of {credential} has no credential in"
             " that coalition."
         )
     return credentials[0]
@@ -160,90 +162,90 @@ def _sign_approval_or_decline(
 
 
 def _print_signed_response(
-    hand: SigningContext, done: Any, out: Path | None, *, declined: bool, as_json: bool
+    signing: SigningContext, delivery: Any, out: Path | None, *, declined: bool, as_json: bool
 ) -> None:
     """Print what was signed and which members were told. The status is 1 if the record has no effect."""
-    what, record = "declined" if declined else "approval", done["record"]
-    problem_of = _explain_ineffective_decline if declined else _explain_ineffective_approval
-    problem = problem_of(hand, done["intent"], record) if out is None else ""
-    recipients = f", sent to {', '.join(done['told'])}" if done.get("told") else ""
+    kind, record = "declined" if declined else "approval", delivery["record"]
+    explain_problem = _explain_ineffective_decline if declined else _explain_ineffective_approval
+    problem = explain_problem(signing, delivery["intent"], record) if out is None else ""
+    recipients = f", sent to {', '.join(delivery['told'])}" if delivery.get("told") else ""
     written = f", written to {out}" if out is not None else ""
-    begins = "Signed" if problem else "Declined:" if declined else "Approved:"
-    lines = [f"{begins} {record}{recipients}{written}"]
+    prefix = "Signed" if problem else "Declined:" if declined else "Approved:"
+    lines = [f"{prefix} {record}{recipients}{written}"]
     if problem:
         lines.append(f"This record has no effect: {problem}.")
-    show_lines(done | {what: record, "problem": problem}, as_json, *lines)
+    show_lines(delivery | {kind: record, "problem": problem}, as_json, *lines)
     if problem:
         raise typer.Exit(NEGATIVE)
 
 
-def _require_can_decline(shown: IntentDetails, key: str, credential: str, reason: str) -> None:
+def _require_can_decline(details: IntentDetails, key: str, credential: str, reason: str) -> None:
     """Refuse a reason that cannot be signed, and a key whose approval under this credential counts and helps."""
     from comity.node.signing.approvals_and_tickets import validate_decline_reason
 
     validate_decline_reason(reason)
-    helps = (row for row in shown["approvals"] if row["state"] == "counts" and not row["why"])
-    counts = {(row["key"], row["credential"]) for row in helps}
-    if (key, credential) in counts:
+    effective_approvals = (row for row in details["approvals"] if row["state"] == "counts" and not row["why"])
+    approving_keys = {(row["key"], row["credential"]) for row in effective_approvals}
+    if (key, credential) in approving_keys:
         raise ConfigError(
             "You have already approved this intent with this key. Withdraw the approval with --withdraw"
             " before you decline."
         )
 
 
-def _explain_ineffective_approval(hand: SigningContext, intent_id: str, approval: str) -> str:
+def _explain_ineffective_approval(signing: SigningContext, intent_id: str, approval: str) -> str:
     """Return why a new approval does not help, as the local node sees it; empty if it counts."""
-    shown = hand.create_reader_client().get_intent(intent_id)
+    details = signing.create_reader_client().get_intent(intent_id)
     # The run may have asked anew while the person was reading.
-    if newer := shown.get("replaced_by"):
+    if newer := details.get("replaced_by"):
         return f"the request has been replaced by intent {newer}"
-    if shown["standing"] == "withdrawn":
+    if details["standing"] == "withdrawn":
         return "the request was withdrawn"
-    return next((row["why"] for row in shown["approvals"] if row["approval"] == approval), "")
+    return next((row["why"] for row in details["approvals"] if row["approval"] == approval), "")
 
 
-def _explain_ineffective_decline(hand: SigningContext, intent_id: str, declined: str) -> str:
+def _explain_ineffective_decline(signing: SigningContext, intent_id: str, declined: str) -> str:
     """Return why the requester is not told that somebody declined; empty if the requester is told."""
-    shown = hand.create_reader_client().get_intent(intent_id)
-    if any(declined in row["records"] for row in shown["declined"]):
+    details = signing.create_reader_client().get_intent(intent_id)
+    if any(declined in row["records"] for row in details["declined"]):
         return ""
     return "no intent on this node is waiting for an approval that this credential could provide"
 
 
 def _withdraw_approvals_and_declines(
-    hand: SigningContext, intent_id: str, key: Path, credential: str, out: Path | None, *, as_json: bool
+    signing: SigningContext, intent_id: str, key: Path, credential: str, out: Path | None, *, as_json: bool
 ) -> None:
     """Withdraw this key's answers to an intent: each approval that counts, and each record that declines it."""
     from comity.node.signing.approvals_and_tickets import sign_withdrawal
 
-    shown = hand.create_reader_client().get_intent(intent_id)
-    holder = hand.load_holder_identity(
-        key, _find_credential_for_intent(hand, credential, hand.load_record(intent_id))
+    details = signing.create_reader_client().get_intent(intent_id)
+    holder = signing.load_holder_identity(
+        key, _find_credential_for_intent(signing, credential, signing.load_record(intent_id))
     )
     signer = holder.signer.key_id.hex()
-    answers = [
+    responses = [
         ("approval", row["approval"], [row["approval"]])
-        for row in shown["approvals"]
+        for row in details["approvals"]
         if row["key"] == signer and row["state"] == "counts"
     ]
-    answers += [
-        ("declined", row["record"], row["records"]) for row in shown["declined"] if row["key"] == signer
+    responses += [
+        ("declined", row["record"], row["records"]) for row in details["declined"] if row["key"] == signer
     ]
-    if not answers:
+    if not responses:
         raise ConfigError(
             f"Nothing to withdraw. This key has no valid approval for intent {intent_id[:16]} and has not"
             " declined it."
         )
-    if out is not None and len(answers) > 1:
+    if out is not None and len(responses) > 1:
         raise ConfigError(
-            f"There are {len(answers)} records to withdraw, but --out can write only one. Rerun the command"
+            f"There are {len(responses)} records to withdraw, but --out can write only one. Rerun the command"
             " without --out."
         )
     revocations, lines = list[Any](), list[str]()
-    for what, named, ids in answers:
-        done = hand.deliver(sign_withdrawal(holder, *ids), out, publish=out is None)
-        revocations.append(done | {what: named})
-        where = f"written to {out}" if out else f"sent to {', '.join(done['told']) or 'no other member'}"
-        answer = "approval" if what == "approval" else "decline"
-        lines.append(f"Withdrew {answer} {named} (revocation {done['record']}), {where}")
+    for kind, record_id, ids in responses:
+        delivery = signing.deliver(sign_withdrawal(holder, *ids), out, publish=out is None)
+        revocations.append(delivery | {kind: record_id})
+        where = f"written to {out}" if out else f"sent to {', '.join(delivery['told']) or 'no other member'}"
+        label = "approval" if kind == "approval" else "decline"
+        lines.append(f"Withdrew {label} {record_id} (revocation {delivery['record']}), {where}")
     show_lines({"intent": intent_id, "withdrawn": revocations}, as_json, *lines)

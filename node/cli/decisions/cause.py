@@ -36,25 +36,25 @@ def cause(
 
     if code is None:
         rows = [
-            {"code": name, "families": list(map(convert_catalog_entry_to_json, listed))}
-            for name, listed in load_catalog().items()
+            {"code": name, "families": list(map(convert_catalog_entry_to_json, code_pages))}
+            for name, code_pages in load_catalog().items()
         ]
         print_output(rows, as_json, _print_all_codes)
         return
-    listed = load_catalog().get(code, ())
-    if not listed:
-        close = " or ".join(suggest_similar_codes(code))
+    code_pages = load_catalog().get(code, ())
+    if not code_pages:
+        suggestions = " or ".join(suggest_similar_codes(code))
         raise RequestRefusedError(
             "not_found",
             f"{code!r:.80} is not a built-in Comity code.",
             404,
-            (f"Did you mean {close}? " if close else "")
+            (f"Did you mean {suggestions}? " if suggestions else "")
             + "To see the codes defined by a policy's rules, run `comity coalition show --full`.",
         )
-    value = {"code": code, "families": list(map(convert_catalog_entry_to_json, listed))}
+    value = {"code": code, "families": list(map(convert_catalog_entry_to_json, code_pages))}
 
     def print_explanations(out: Console) -> None:
-        for page in listed:
+        for page in code_pages:
             _print_code_explanation(out, page)
 
     print_output(value, as_json, print_explanations)
@@ -77,9 +77,11 @@ def convert_catalog_entry_to_json(page: CatalogEntry) -> dict[str, Any]:
 def _print_all_codes(out: Console) -> None:
     from comity.node.messages.catalog import FAMILIES, load_catalog
 
-    for family, what in FAMILIES.items():
-        out.print(f"{family}: {what}")
-        codes = [c for c, listed in load_catalog().items() if any(page.family == family for page in listed)]
+    for family, description in FAMILIES.items():
+        out.print(f"{family}: {description}")
+        codes = [
+            c for c, code_pages in load_catalog().items() if any(page.family == family for page in code_pages)
+        ]
         out.print(f"  {', '.join(codes)}")
 
 

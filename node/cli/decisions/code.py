@@ -143,12 +143,12 @@ def review(
     from comity.node.signing.code_reviews import CodeSelection, StatementOptions, build_forge_parameters
 
     forge = build_forge_parameters(forge_author or [], forge_reviewer or [], revision)
-    signing = StatementOptions("reviewed", key, credential, days, tuple(author or ()), forge, out)
+    options = StatementOptions("reviewed", key, credential, days, tuple(author or ()), forge, out)
     _confirm_and_sign_statements(
         at,
         at.load_signing_context(passphrase_file),
         CodeSelection(names, checkout, file or [], words),
-        signing,
+        options,
         yes=yes,
     )
 
@@ -175,22 +175,27 @@ def author(
     """
     from comity.node.signing.code_reviews import CodeSelection, StatementOptions
 
-    signing = StatementOptions("authored", key, credential, days, out=out)
+    options = StatementOptions("authored", key, credential, days, out=out)
     _confirm_and_sign_statements(
         at,
         at.load_signing_context(passphrase_file),
         CodeSelection(names, checkout, file or [], words),
-        signing,
+        options,
         yes=yes,
     )
 
 
 def _confirm_and_sign_statements(
-    at: CommonOptions, hand: SigningContext, chosen: CodeSelection, signing: StatementOptions, *, yes: bool
+    at: CommonOptions,
+    signing: SigningContext,
+    selection: CodeSelection,
+    options: StatementOptions,
+    *,
+    yes: bool,
 ) -> None:
     from comity.node.signing.code_reviews import build_signing_plan, sign_and_deliver_statements
 
-    plan = build_signing_plan(hand, chosen, signing)
+    plan = build_signing_plan(signing, selection, options)
     if not at.as_json:
         _print_code_details(Console(), plan.sources)
         for note in plan.notes:
@@ -202,23 +207,23 @@ def _confirm_and_sign_statements(
         )
     if not yes:
         require_confirmation(
-            "Have you reviewed this code?" if signing.claim == "reviewed" else "Did you write this code?"
+            "Have you reviewed this code?" if options.claim == "reviewed" else "Did you write this code?"
         )
-    done, problems = sign_and_deliver_statements(plan, signing)
+    statements, problems = sign_and_deliver_statements(plan, options)
     lines = [
         (
-            f"{'Reviewed' if signing.claim == 'reviewed' else 'Signed as the author'}:"
+            f"{'Reviewed' if options.claim == 'reviewed' else 'Signed as the author'}:"
             f" {statement['record']}, for {statement['assets']}, valid until {format_time(statement['not_after'])}"
         )
         + (f", sent to {', '.join(statement['told'])}" if statement.get("told") else "")
         + (f", written to {statement['file']}" if "file" in statement else "")
-        for statement in done
+        for statement in statements
     ]
     problem = "; ".join(problems)
     value = {
-        "statements": done,
-        "code": [piece.look for piece in plan.sources],
-        "notes": [*plan.notes, *filter(None, (piece.look.get("note") for piece in plan.sources))],
+        "statements": statements,
+        "code": [source.code_details for source in plan.sources],
+        "notes": [*plan.notes, *filter(None, (source.code_details.get("note") for source in plan.sources))],
         "problem": problem,
     }
     show_lines(value, at.as_json, *lines, *(f"This statement has no effect: {why}." for why in problems))
@@ -240,42 +245,45 @@ def show_code(
     """
     from comity.node.signing.code_reviews import CodeSelection, find_sources_to_show
 
-    pieces = find_sources_to_show(
+    sources = find_sources_to_show(
         at.load_signing_context(), CodeSelection(names, checkout, file or [], words)
     )
-    print_output([piece.look for piece in pieces], at.as_json, lambda out: _print_code_details(out, pieces))
+    print_output(
+        [source.code_details for source in sources], at.as_json, lambda out: _print_code_details(out, sources)
+    )
 
 
-def _print_code_details(out: Console, pieces: list[AssetSource]) -> None:
-    if pieces and pieces[0].asked is not None:
-        print_intent(out, pieces[0].asked)
-    for piece in pieces:
-        look = piece.look
-        where = f", in the coalition {piece.coalition}" if piece.coalition else ""
-        out.print(f"{look['asset']}: code {look['digest'] or 'unknown'}{where}")
-        if (files := look["files"]) is not None:
+def _print_code_details(out: Console, sources: list[AssetSource]) -> None:
+    if sources and sources[0].intent is not None:
+        print_intent(out, sources[0].intent)
+    for source in sources:
+        details = source.code_details
+        where = f", in the coalition {source.coalition}" if source.coalition else ""
+        out.print(f"{details['asset']}: code {details['digest'] or 'unknown'}{where}")
+        if (files := details["files"]) is not None:
             hidden, names = (
                 len(files) - FILES_SHOWN_MAX,
                 ", ".join(map(quote_if_needed, files[:FILES_SHOWN_MAX])),
             )
             more = f", and {hidden} more (use --json to list all)" if hidden > 0 else ""
             out.print(f"  {format_count(len(files), 'file')}: {names}{more}")
-        if "said" not in look:
+        if "said" not in details:
             out.print("  authors and reviews: unknown, because no node is available")
             continue
-        agent = "; the code is treated as agent-written" if look["by_agent"] else ""
+        agent = "; the code is treated as agent-written" if details["by_agent"] else ""
         out.print(
-            f"  authors: {', '.join(look['authors']) or 'no one has signed'}{agent}", f"  {look['said']}"
+            f"  authors: {', '.join(details['authors']) or 'no one has signed'}{agent}",
+            f"  {details['said']}",
         )
-        for statement in look["statements"]:
+        for statement in details["statements"]:
             why = statement["why"]
             state = f"not valid: {why}" if why else f"valid until {format_time(statement['not_after'])}"
             out.print(f"  {shorten_id(statement['record'])}: {format_code_statement(statement)}, {state}")
-        if look["note"]:
-            out.print(f"  Note: {look['note']}")
+        if details["note"]:
+            out.print(f"  Note: {details['note']}")
 
 
-@register_command(app, "list", "comity code list", "comity code list --json", in_each=True)
+@register_command(app, "list", "comity code list", "comity code list --json", per_coalition=True)
 def list_code(at: CommonOptions) -> None:
     """List the 1,000 most recent code review and authorship statements.
 
@@ -316,14 +324,15 @@ def withdraw(
     """
     from comity.node.signing.code_reviews import withdraw_code_statement
 
-    done, left = withdraw_code_statement(
+    revocations, still_active = withdraw_code_statement(
         at.load_signing_context(passphrase_file), record, key, credential, out
     )
     lines = [
         f"Withdrew {', '.join(map(shorten_id, row['withdrawn']))} (revocation {row['record']})"
-        for row in done
+        for row in revocations
     ]
     lines += [
-        f"Note: your statement {shorten_id(other)} about the same code is still active." for other in left
+        f"Note: your statement {shorten_id(other)} about the same code is still active."
+        for other in still_active
     ]
-    show_lines({"withdrawn": done, "in_force": left}, at.as_json, *lines)
+    show_lines({"withdrawn": revocations, "in_force": still_active}, at.as_json, *lines)

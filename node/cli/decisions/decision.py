@@ -25,7 +25,7 @@ app = create_command_group("decision", "List and inspect decisions (permits and 
     "list",
     "comity decision list",
     "comity decision list --asset 'reports/**' --person operator/me",
-    in_each=True,
+    per_coalition=True,
     option_help={
         "data_class": (
             "Only show decisions about assets with this data class. The filter uses the classes that the"
@@ -43,7 +43,7 @@ def list_decisions(at: ListOptions) -> None:
     A decision on a partner's step is listed only if one of your own steps has read that step's output. Your
     node does not receive the other decisions on partners' steps.
     """
-    page, wanted, own = (
+    page, asset_pattern, own_member = (
         fetch_page(at, "decisions"),
         resolve_asset_pattern(at),
         at.load_signing_context().read_config().member,
@@ -55,7 +55,7 @@ def list_decisions(at: ListOptions) -> None:
             ("ASSETS", "OUTCOME", "TIME", "STEP", "RUN", "DECISION", "INTENT"),
             (
                 (
-                    format_asset_partitions(row["slots"], wanted, own),
+                    format_asset_partitions(row["slots"], asset_pattern, own_member),
                     row["outcome"],
                     format_time_to_minute(row["t"]),
                     row["step"],
@@ -98,7 +98,7 @@ def show_decision(
             " approvals, the request's confidence score (weight), rules, inputs, and any records that"
             " count against the request, such as revocations. With this option, you can also pass the ID of"
             " an undecided intent or a single vote.",
-            former="--working",
+            former_name="--working",
         ),
     ] = False,
 ) -> None:
@@ -107,21 +107,23 @@ def show_decision(
     With --trace, your node re-evaluates the policy for each vote. The command exits with status 1 if a result
     differs from the signed vote, or if a vote cannot be re-evaluated.
     """
-    hand = at.load_signing_context()
-    client = hand.create_reader_client()
-    wanted = hand.resolve_record_id(named, "permit", "refusal", "intent", *(("vote",) if working else ()))
+    signing = at.load_signing_context()
+    client = signing.create_reader_client()
+    record_id = signing.resolve_record_id(
+        named, "permit", "refusal", "intent", *(("vote",) if working else ())
+    )
     if not working:
-        value = client.get_decision(wanted)
+        value = client.get_decision(record_id)
         print_output(value, at.as_json, lambda out: print_decision(out, value))
         return
     with show_progress("re-evaluating votes and fetching records from other members", as_json=at.as_json):
-        traces = client.get_evaluation_traces(wanted)
-    decided = client.get_decision(traces["decision"]) if traces["decision"] else None
+        traces = client.get_evaluation_traces(record_id)
+    decision = client.get_decision(traces["decision"]) if traces["decision"] else None
 
     def print_decision_and_traces(out: Console) -> None:
-        print_decision(out, decided) if decided else out.print(f"Intent {traces['intent']}: not decided")
+        print_decision(out, decision) if decision else out.print(f"Intent {traces['intent']}: not decided")
         print_evaluation_traces(out, traces)
 
-    print_output({**decided, **traces} if decided else traces, at.as_json, print_decision_and_traces)
+    print_output({**decision, **traces} if decision else traces, at.as_json, print_decision_and_traces)
     if traces["votes_missing"] or not all(v["equal"] for w in traces["workings"] for v in w["votes"]):
         raise typer.Exit(NEGATIVE)

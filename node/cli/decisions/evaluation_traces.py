@@ -28,18 +28,18 @@ if TYPE_CHECKING:
     )
 
 TIER_MAX: Final = 3
-_MODES: Final = {
+_OUTCOME_PHRASES: Final = {
     "execute": "may be written",
     "restrict": "may be written with restrictions",
     "defer": "must wait",
     "refuse": "must not be written",
 }
-_RECOGNISED: Final = {
+_CODE_CHECK_MESSAGES: Final = {
     2: "The code and its packages match published reference values",
     0: "No member publishes reference values for the code",
     33: "No published reference values match this combination of code and packages",
 }
-_SUPPORTS: Final = {
+_WEIGHT_FACTOR_PHRASES: Final = {
     "authority_class": "the requester has the authority class {}",
     "continuity": "the requester's credential renews an earlier one",
     "tier": "the trust tier is {}",
@@ -52,61 +52,61 @@ def print_evaluation_traces(out: Console, decision: DecisionTraces) -> None:
     """Print the evaluation traces of a round of votes."""
     for vote in decision["votes_missing"]:
         out.print(f"The decision references vote {shorten_id(vote)}, which is not stored on this node.")
-    for working in decision["workings"]:
-        _print_trace(out, working)
+    for trace in decision["workings"]:
+        _print_trace(out, trace)
 
 
-def _print_trace(out: Console, working: Any) -> None:
-    names = ", ".join(vote["member"] for vote in working["votes"])
-    if not working["computed"]:
-        problem = working["problem"]
+def _print_trace(out: Console, trace: Any) -> None:
+    names = ", ".join(vote["member"] for vote in trace["votes"])
+    if not trace["computed"]:
+        problem = trace["problem"]
         out.print(
             f"This node cannot re-evaluate the votes cast by {names}: {problem['message'] or problem['code']}"
         )
-        for gone in working["missing"]:
-            is_erased = gone["why"] == "erased"
+        for missing_record in trace["missing"]:
+            is_erased = missing_record["why"] == "erased"
             why = (
                 "was erased from this node"
                 if is_erased
                 else "was not found on this node or any reachable member"
             )
-            out.print(f"  Record {shorten_id(gone['record'])} {why}.")
+            out.print(f"  Record {shorten_id(missing_record['record'])} {why}.")
         return
     out.print(
-        f"This node re-evaluated the votes cast by {names} as of {format_time(working['t'])}, using epoch"
-        f" {working['epoch']} and {format_count(working['relied'], 'record')}:"
+        f"This node re-evaluated the votes cast by {names} as of {format_time(trace['t'])}, using epoch"
+        f" {trace['epoch']} and {format_count(trace['relied'], 'record')}:"
     )
-    for vote in working["votes"]:
+    for vote in trace["votes"]:
         same = "matches the signed vote byte for byte"
         other = f"DIFFERS from the signed vote in {', '.join(vote['differs'])}"
         if "engine" in vote["differs"]:
             other += (
                 f" (the vote was evaluated by engine {shorten_id(vote['engine'])}, but this node uses"
-                f" {shorten_id(working['engine'])})"
+                f" {shorten_id(trace['engine'])})"
             )
         out.print(f"  {vote['member']}: {same if vote['equal'] else other}")
-    _print_authority(out, working["authority"])
-    _print_evidence(out, working["evidence"])
-    for entry in working["approvals"]:
+    _print_authority(out, trace["authority"])
+    _print_evidence(out, trace["evidence"])
+    for entry in trace["approvals"]:
         counts = f"is valid for {', '.join(entry['classes'])}"
         why = counts if entry["counts"] else f"is ignored: {_explain_invalid_record(entry['because'])}"
         out.print(f"  Approval {shorten_id(entry['approval'])} from {entry['member']} {why}.")
-    if not working["approvals"] and working["authority"]["problem"] is None:
+    if not trace["approvals"] and trace["authority"]["problem"] is None:
         out.print("  No one has approved the intent.")
-    _print_adverse_records(out, working["adverse"])
-    for entry in working["classes"]:
+    _print_adverse_records(out, trace["adverse"])
+    for entry in trace["classes"]:
         _print_partition_group(out, entry)
 
 
 def _explain_invalid_record(code: str) -> str:
-    from comity.node.messages.reason_text import NOT_COUNTED, format_cause
+    from comity.node.messages.reason_text import INVALID_RECORD_REASONS, format_cause
 
-    return NOT_COUNTED.get(code) or format_cause(code, {}) or code
+    return INVALID_RECORD_REASONS.get(code) or format_cause(code, {}) or code
 
 
 def _print_problem(out: Console, problem: EvaluationFinding | None) -> None:
     if problem is not None:
-        out.print(f"  As a result, the output {_MODES[problem['mode']]}: {format_reason(problem)}.")
+        out.print(f"  As a result, the output {_OUTCOME_PHRASES[problem['mode']]}: {format_reason(problem)}.")
 
 
 def _print_authority(out: Console, authority: TraceAuthority) -> None:
@@ -138,7 +138,7 @@ def _print_evidence(out: Console, evidence: TraceEvidence) -> None:
         )
     if evidence["attestations"]:
         code = evidence["executables"]
-        recognition = _RECOGNISED.get(code, f"The code check returned {code}")
+        recognition = _CODE_CHECK_MESSAGES.get(code, f"The code check returned {code}")
         age = {"fresh": " The measurement is fresh.", "stale": " The measurement is too old."}
         out.print(f"  {recognition}: trust tier {evidence['tier']}.{age.get(evidence['freshness'], '')}")
         print_evidence_checks(out, evidence.get("lines", ()))
@@ -162,9 +162,10 @@ def _print_adverse_records(out: Console, adverse: TraceAdverseRecords) -> None:
         out.print(
             f"  Adverse record: {what} {shorten_id(record['record'])} from {record['member']}, about {about}."
         )
-    for struck in adverse["struck"]:
+    for invalid_record in adverse["struck"]:
         out.print(
-            f"    Record {shorten_id(struck['record'])} is invalid: {_explain_invalid_record(struck['because'])}."
+            f"    Record {shorten_id(invalid_record['record'])} is invalid:"
+            f" {_explain_invalid_record(invalid_record['because'])}."
         )
     if adverse["more_than_named"]:
         out.print("    There are more adverse records than a vote can list.")
@@ -193,24 +194,24 @@ def _print_partition_group(out: Console, group: EvaluatedAsset) -> None:
     if group["input_checks"]:
         out.print(f"    The inputs passed these checks: {', '.join(group['input_checks'])}.")
     for policy in group["policies"]:
-        whose = "" if policy["of"] == "epoch" else f" from owner {policy['of']}"
+        owner_suffix = "" if policy["of"] == "epoch" else f" from owner {policy['of']}"
         out.print(
-            f"    Under the policy {policy['name']}{whose} ({shorten_id(policy['digest'])}), the asset"
+            f"    Under the policy {policy['name']}{owner_suffix} ({shorten_id(policy['digest'])}), the asset"
             f" {_format_outcome(policy)}."
         )
         for cause in policy["causes"]:
             out.print(f"      because {format_reason(cause)}")
         for obligation in policy["obligations"]:
             out.print(f"      obligation: {format_reason(obligation)}")
-    for read in group["inputs"]:
-        _print_input(out, read)
+    for input_version in group["inputs"]:
+        _print_input(out, input_version)
     for step in group["transitions"]:
-        gives = (
+        action = (
             "waived its consent right"
             if step["type"] == "release"
             else f"allowed a downgrade to trust tier {step['tier_to']}"
         )
-        out.print(f"    {step['member']} {gives} in transition {shorten_id(step['transition'])}.")
+        out.print(f"    {step['member']} {action} in transition {shorten_id(step['transition'])}.")
     if group["live"]:
         out.print(
             "    These owners consent by voting, so a permit requires their votes:"
@@ -225,20 +226,20 @@ def _print_partition_group(out: Console, group: EvaluatedAsset) -> None:
     )
 
 
-def _print_weight(out: Console, weight: EvaluatedWeight, least: int) -> None:
+def _print_weight(out: Console, weight: EvaluatedWeight, minimum: int) -> None:
     """Print the weight as a number from 0 to 1, and its parts."""
     parts = [
-        f"{part['ppm'] / 1e6:g} because {_SUPPORTS.get(part['code'], part['code']).format(part['source'])}"
+        f"{part['ppm'] / 1e6:g} because {_WEIGHT_FACTOR_PHRASES.get(part['code'], part['code']).format(part['source'])}"
         for part in weight["terms"]
     ]
     listed = f": {', '.join(parts)}" if parts else ""
-    out.print(f"    The weight is {weight['ppm'] / 1e6:g} (minimum required: {least / 1e6:g}){listed}.")
+    out.print(f"    The weight is {weight['ppm'] / 1e6:g} (minimum required: {minimum / 1e6:g}){listed}.")
 
 
 def _format_outcome(outcome: EvaluatedOutcome) -> str:
     """Return what may be done, with the columns that are left if the mode restricts."""
     columns = f" (allowed columns: {', '.join(outcome['columns'])})" if outcome["columns"] else ""
-    return _MODES[outcome["mode"]] + (columns if outcome["mode"] == "restrict" else "")
+    return _OUTCOME_PHRASES[outcome["mode"]] + (columns if outcome["mode"] == "restrict" else "")
 
 
 def _print_input(out: Console, version: Any) -> None:
@@ -248,8 +249,8 @@ def _print_input(out: Console, version: Any) -> None:
         )
         return
     state = version["state"]
-    slot = format_asset_partition(version["asset"], version["partition"])
+    asset_label = format_asset_partition(version["asset"], version["partition"])
     out.print(
-        f"    Input: {slot}, generation {version['generation']} ({shorten_id(version['actuation'])}), with"
+        f"    Input: {asset_label}, generation {version['generation']} ({shorten_id(version['actuation'])}), with"
         f" verified lineage. Owners: {', '.join(state['owners'])}. Trust tier: {state['tier']}."
     )

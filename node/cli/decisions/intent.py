@@ -157,44 +157,48 @@ def explain(
     from comity.node.signing.known_names import list_requested_purpose_warnings
     from comity.node.signing.step_options import StepOptions, build_step_request
 
-    hand = at.load_signing_context()
-    words = StepOptions(
+    signing = at.load_signing_context()
+    options = StepOptions(
         assets=tuple(asset or ()),
         partition=partition,
         columns=tuple(column or ()),
         inputs=tuple(input_asset or ()),
         purpose=purpose,
-        credential=hand.resolve_record_id(credential, "credential") if credential else "",
+        credential=signing.resolve_record_id(credential, "credential") if credential else "",
         ticket=ticket_file,
         run=run,
         job=job,
         reversible=reversible,
         isolates=apart,
     )
-    form = build_step_request(step, words)
+    request = build_step_request(step, options)
     if policy:
         from comity.node.coalition.governance_files import read_draft_policies
 
-        answer = hand.create_reader_client().explain_with_draft(
-            read_draft_policies(policy, taxonomy), form, tier
+        response = signing.create_reader_client().explain_with_draft(
+            read_draft_policies(policy, taxonomy), request, tier
         )
-        warnings = answer.warnings
+        warnings = response.warnings
     elif taxonomy is not None:
         raise ConfigError("--taxonomy requires --policy. Specify the draft's policy files as well.")
     else:
-        answer = hand.create_bridge_client().explain(form, tier)
-        warnings = [*list_requested_purpose_warnings(hand, form.purpose), *answer.warnings]
-    warnings += _list_asset_typo_warnings(hand, words, policy or (), near_only=answer.outcome != "ungoverned")
+        response = signing.create_bridge_client().explain(request, tier)
+        warnings = [*list_requested_purpose_warnings(signing, request.purpose), *response.warnings]
+    warnings += _list_asset_typo_warnings(
+        signing, options, policy or (), near_only=response.outcome != "ungoverned"
+    )
     print_warnings(warnings, strict=False)
-    value = asdict(answer) | {"warnings": warnings}
-    supposed = bool(asset) and reversible is None and apart is None
-    print_output(value, at.as_json, lambda out: print_dry_run_result(out, answer, store_supposed=supposed))
-    if answer.outcome not in ("execute", "restrict", "ungoverned"):
+    value = asdict(response) | {"warnings": warnings}
+    is_store_assumed = bool(asset) and reversible is None and apart is None
+    print_output(
+        value, at.as_json, lambda out: print_dry_run_result(out, response, is_store_assumed=is_store_assumed)
+    )
+    if response.outcome not in ("execute", "restrict", "ungoverned"):
         raise typer.Exit(NEGATIVE)
 
 
 def _list_asset_typo_warnings(
-    hand: SigningContext, words: StepOptions, drafts: Iterable[Path], *, near_only: bool
+    signing: SigningContext, options: StepOptions, drafts: Iterable[Path], *, near_only: bool
 ) -> list[str]:
     """Warn about each asset that no policy covers, and name the nearest asset that a policy covers.
 
@@ -204,14 +208,14 @@ def _list_asset_typo_warnings(
     from comity.node.signing.known_names import load_known_names
     from comity.node.signing.step_options import parse_asset_argument
 
-    known = load_known_names(hand)
+    known = load_known_names(signing)
     if known is None:
         return []
     patterns = tuple(rule.pattern for file in drafts for rule in read_policy(file).policy.assets)
-    member, domains = hand.read_config().member, hand.read_member_domains()
-    named = [parse_asset_argument(slot).asset for slot in (*words.assets, *words.inputs)]
+    member, domains = signing.read_config().member, signing.read_member_domains()
+    asset_names = [parse_asset_argument(slot).asset for slot in (*options.assets, *options.inputs)]
     return replace(known, patterns=patterns or known.patterns).list_asset_warnings(
-        [qualify_asset_pattern(asset, member=member, domains=domains) for asset in named],
+        [qualify_asset_pattern(asset, member=member, domains=domains) for asset in asset_names],
         "the draft" if patterns else "any active policy",
         near_only=near_only,
     )
@@ -222,7 +226,7 @@ def _list_asset_typo_warnings(
     "list",
     "comity intent list",
     "comity intent list --outcome refused --since 2026-01-31",
-    in_each=True,
+    per_coalition=True,
     option_help={
         "data_class": (
             "Only show intents for assets with this data class. The filter uses the classes that the assets"
@@ -242,18 +246,18 @@ def list_intents(at: ListOptions) -> None:
     list shows how your organization voted. The MEMBER column is omitted if all the listed intents are your
     own.
     """
-    page, wanted, own = (
+    page, asset_pattern, own_member = (
         fetch_page(at, "intents"),
         resolve_asset_pattern(at),
         at.load_signing_context().read_config().member,
     )
-    partners = any(row["member"] != own for row in page.rows)
+    partners = any(row["member"] != own_member for row in page.rows)
     show_page_as_table(
         page,
         at,
         ("ASSETS", "STATUS", "TIME", *(["MEMBER"] if partners else []), "STEP", "RUN", "INTENT"),
         lambda intent: (
-            format_asset_partitions(intent["assets"], wanted, own),
+            format_asset_partitions(intent["assets"], asset_pattern, own_member),
             format_intent_status(intent),
             format_time_to_minute(intent["at"]),
             *([intent["member"]] if partners else []),
@@ -268,8 +272,8 @@ def list_intents(at: ListOptions) -> None:
 @register_command(app, "show", "comity intent show INTENT")
 def show_intent(at: CommonOptions, intent: IntentArgument) -> None:
     """Show an intent's request, status, votes, and unmet requirements."""
-    hand = at.load_signing_context()
-    value = hand.create_reader_client().get_intent(hand.resolve_record_id(intent, "intent"))
+    signing = at.load_signing_context()
+    value = signing.create_reader_client().get_intent(signing.resolve_record_id(intent, "intent"))
     print_output(value, at.as_json, lambda out: print_intent(out, value))
 
 
@@ -283,12 +287,12 @@ def withdraw(at: CommonOptions, intent: IntentArgument) -> None:
     """
     from comity.node.client import WithdrawalRequest
 
-    hand = at.load_signing_context()
-    answer = hand.create_operator_client().withdraw_intent(
-        WithdrawalRequest(hand.resolve_record_id(intent, "intent"))
+    signing = at.load_signing_context()
+    response = signing.create_operator_client().withdraw_intent(
+        WithdrawalRequest(signing.resolve_record_id(intent, "intent"))
     )
     show_lines(
-        asdict(answer),
+        asdict(response),
         at.as_json,
-        f"Withdrew the intent (revocation {answer.revocation}). All members will be notified.",
+        f"Withdrew the intent (revocation {response.revocation}). All members will be notified.",
     )

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     )
 
 
-FORESEEN: Final = {
+EXPECTED_OUTCOME_PHRASES: Final = {
     "execute": "would be permitted",
     "restrict": "would be permitted with restrictions",
     "confirm": "would wait for a person to confirm",
@@ -41,11 +41,11 @@ FORESEEN: Final = {
 }
 """The outcome that a dry run expects of a way, in words."""
 
-MODES: Final = ("refuse", "defer", "restrict", "execute")
+OUTCOME_ORDER: Final = ("refuse", "defer", "restrict", "execute")
 """The modes that members vote for, from the lowest."""
 ASSETS_SHOWN: Final = 2
 """Assets that one line of a list names. `show` names all of them."""
-VOTES: Final = frozenset({*MODES, "silent"})
+VOTE_VALUES: Final = frozenset({*OUTCOME_ORDER, "silent"})
 """The votes in `votes`. Any other value is the code of the reason why a member gave no vote."""
 RUN_DIGITS: Final = 8
 """Digits of a run's id in a list, as many as Dagster shows. `show` and `--json` have the whole id."""
@@ -53,13 +53,13 @@ ID_DIGITS: Final = 12
 """Digits of a record's id in a list. Commands take 6 or more."""
 
 
-def format_asset_partitions(rows: Iterable[RequestedAsset], wanted: str = "", own: str = "") -> str:
+def format_asset_partitions(rows: Iterable[RequestedAsset], wanted: str = "", own_member: str = "") -> str:
     """Return assets with their partitions, for one cell: `released`, `pooled@2026-01-01,2026-01-02`.
 
     Of many assets, only the first are named. Those that match the pattern `wanted` come first. The assets of the member
     `own` are named without its domain.
     """
-    return _format_truncated_assets(rows, wanted, lambda row: _format_asset_with_partitions(row, own))
+    return _format_truncated_assets(rows, wanted, lambda row: _format_asset_with_partitions(row, own_member))
 
 
 def format_asset_versions(rows: Iterable[RequestedAsset]) -> str:
@@ -74,17 +74,19 @@ def format_asset_versions(rows: Iterable[RequestedAsset]) -> str:
     return _format_truncated_assets(rows, "", format_asset_version)
 
 
-def _format_asset_with_partitions(row: RequestedAsset, own: str = "") -> str:
+def _format_asset_with_partitions(row: RequestedAsset, own_member: str = "") -> str:
     keys = [quote_if_needed(key) for key in row["partitions"] if key]
     more = row["items"] - len(row["partitions"])
     listed = ",".join(keys) + (f",... ({more} more)" if more > 0 else "")
-    return shorten_asset_name(row["asset"], own) + (f"@{listed}" if listed else "")
+    return shorten_asset_name(row["asset"], own_member) + (f"@{listed}" if listed else "")
 
 
 def _format_truncated_assets(
-    rows: Iterable[RequestedAsset], wanted: str, describe: Callable[[RequestedAsset], str]
+    rows: Iterable[RequestedAsset], asset_pattern: str, describe: Callable[[RequestedAsset], str]
 ) -> str:
-    listed = sorted(rows, key=lambda row: not (wanted and matches_pattern(wanted, row["asset"])))
+    listed = sorted(
+        rows, key=lambda row: not (asset_pattern and matches_pattern(asset_pattern, row["asset"]))
+    )
     # "and 1 more" would be as long as most names.
     shown = listed if len(listed) <= ASSETS_SHOWN + 1 else listed[:ASSETS_SHOWN]
     more = len(listed) - len(shown)
@@ -97,47 +99,51 @@ def format_intent_status(row: IntentSummary) -> str:
     return f"{row['standing']}, voted {vote}" if row["standing"] == "seen" and vote else str(row["standing"])
 
 
-def print_dry_run_result(out: Console, answer: ExplainResponse, *, store_supposed: bool = False) -> None:
+def print_dry_run_result(out: Console, response: ExplainResponse, *, is_store_assumed: bool = False) -> None:
     """Print the result of a dry run. With `store_supposed`, it had to assume what the outputs' store can do."""
-    from comity.node.client.json_values import plain_way
+    from comity.node.client.json_values import execution_mode_to_json
     from comity.node.messages.reason_text import describe_reason
 
-    out.print(f"Expected outcome: {answer.outcome}")
-    if answer.outcome == "ungoverned":
+    out.print(f"Expected outcome: {response.outcome}")
+    if response.outcome == "ungoverned":
         out.print(
             "  No policy covers this step, so its output is written without a decision and has no lineage."
         )
-    if answer.tier:
+    if response.tier:
         out.print(
-            f"  assuming an execution context at trust tier {answer.tier}"
-            + (", which is typical for a governed step (change with --tier)" if answer.tier == 1 else "")
+            f"  assuming an execution context at trust tier {response.tier}"
+            + (", which is typical for a governed step (change with --tier)" if response.tier == 1 else "")
         )
-    if store_supposed and answer.outcome != "ungoverned":
+    if is_store_assumed and response.outcome != "ungoverned":
         out.print(
             "  assuming a store that retains versions and can isolate results (change with --irreversible"
             " or --not-isolated)"
         )
-    if answer.inputs_supposed:
-        out.print(f"  assuming that these inputs are written first: {', '.join(answer.inputs_supposed)}")
-    ways = [plain_way(way) for way in answer.ways]
-    print_execution_modes(out, {"way": answer.way, "way_reason": answer.way_reason, "ways": ways})
-    _print_outputs(out, answer.outputs, "  ")
-    for weighed in answer.weights:
-        terms = ", ".join(f"{part.code} {part.source} {part.ppm}" for part in weighed.terms)
-        out.print(f"  weight of {weighed.asset}: {weighed.ppm} ppm ({terms or 'no contributing factors'})")
-        if weighed.checks:
-            out.print(f"    checks passed by its inputs: {', '.join(weighed.checks)}")
+    if response.inputs_supposed:
+        out.print(f"  assuming that these inputs are written first: {', '.join(response.inputs_supposed)}")
+    execution_modes = [execution_mode_to_json(execution_mode) for execution_mode in response.ways]
+    print_execution_modes(
+        out, {"way": response.way, "way_reason": response.way_reason, "ways": execution_modes}
+    )
+    _print_outputs(out, response.outputs, "  ")
+    for weight in response.weights:
+        terms = ", ".join(f"{part.code} {part.source} {part.ppm}" for part in weight.terms)
+        out.print(f"  weight of {weight.asset}: {weight.ppm} ppm ({terms or 'no contributing factors'})")
+        if weight.checks:
+            out.print(f"    checks passed by its inputs: {', '.join(weight.checks)}")
     # Terms that differ for programs alone, for example in the output that they are about, are said once.
-    for cause in dict.fromkeys(map(describe_reason, answer.causes)):
+    for cause in dict.fromkeys(map(describe_reason, response.causes)):
         out.print(f"  because {cause}")
-    for need in dict.fromkeys(map(describe_reason, answer.needs)):
+    for need in dict.fromkeys(map(describe_reason, response.needs)):
         out.print(f"  needs {need}")
-    for number, lift in enumerate(answer.lifts):
-        is_whole = all(need in lift for need in answer.needs)
-        lifted = f"would be unblocked by {' and '.join(map(describe_reason, lift))}"
-        out.print("  once these requirements are met, the step would run" if is_whole else f"  {lifted}")
+    for number, unblocking_needs in enumerate(response.lifts):
+        is_whole = all(need in unblocking_needs for need in response.needs)
+        unblock_text = f"would be unblocked by {' and '.join(map(describe_reason, unblocking_needs))}"
+        out.print(
+            "  once these requirements are met, the step would run" if is_whole else f"  {unblock_text}"
+        )
         # An older node does not say what it would permit.
-        for permitted in answer.lifted[number : number + 1]:
+        for permitted in response.lifted[number : number + 1]:
             _print_outputs(out, permitted, "    ")
 
 
@@ -156,16 +162,21 @@ def _print_outputs(out: Console, outputs: Iterable[PermittedOutput], indent: str
 
 def print_execution_modes(out: Console, intent: OwnIntentFields) -> None:
     """Print the way in which the work is done, the reason for it, and what was expected of each way."""
-    ways = intent.get("ways")
-    if not ways:
+    execution_modes = intent.get("ways")
+    if not execution_modes:
         return
     out.print(f"  execution mode {intent.get('way')}: {intent.get('way_reason')}")
-    for way in ways:
-        why = "; ".join(format_reason(cause) for cause in way["causes"])
-        out.print(f"    {way['way']}: {FORESEEN[way['outcome']]}" + (f": {why}" if why else ""))
+    for execution_mode in execution_modes:
+        why = "; ".join(format_reason(cause) for cause in execution_mode["causes"])
+        out.print(
+            f"    {execution_mode['way']}: {EXPECTED_OUTCOME_PHRASES[execution_mode['outcome']]}"
+            + (f": {why}" if why else "")
+        )
 
 
-def format_permitted_columns(output: PermittedPart, asked: Any = None, beyond: str = "withheld") -> str:
+def format_permitted_columns(
+    output: PermittedPart, intent: Any = None, excluded_label: str = "withheld"
+) -> str:
     """Return the columns of an output that a decision permits. If the policy lists some, no other column is written.
 
     Args:
@@ -177,13 +188,13 @@ def format_permitted_columns(output: PermittedPart, asked: Any = None, beyond: s
     if not output["columns"]:
         return "all columns" if output["all_columns"] else "all columns except those in a withheld class"
     permitted = frozenset(output["columns"])
-    withheld = ", ".join(name for name in get_declared_columns(asked or {}, output) if name not in permitted)
-    return f"columns {', '.join(output['columns'])}" + (f"; {beyond}: {withheld}" if withheld else "")
+    withheld = ", ".join(name for name in get_declared_columns(intent or {}, output) if name not in permitted)
+    return f"columns {', '.join(output['columns'])}" + (f"; {excluded_label}: {withheld}" if withheld else "")
 
 
-def get_declared_columns(asked: Any, output: PermittedPart) -> list[str]:
+def get_declared_columns(intent: Any, output: PermittedPart) -> list[str]:
     """Return the columns that an intent declares for an output. Other partitions of its asset may declare others."""
-    groups = [part for part in asked.get("body", {}).get("classes", ()) if part["asset"] == output["asset"]]
+    groups = [part for part in intent.get("body", {}).get("classes", ()) if part["asset"] == output["asset"]]
     for group in groups:
         if group is groups[-1] or any(item["partition"] == output["partition"] for item in group["items"]):
             return list(map(unescape_column_name, group["columns"]))
@@ -192,9 +203,9 @@ def get_declared_columns(asked: Any, output: PermittedPart) -> list[str]:
 
 def print_intent(out: Console, intent: IntentDetails) -> None:
     """Print one intent: who asks for what, its standing, and what is missing."""
-    from comity.node.messages.reason_text import STANDINGS
+    from comity.node.messages.reason_text import STATUS_DESCRIPTIONS
 
-    meaning = STANDINGS.get("stopped" if is_start_blocked(intent) else intent["standing"], "")
+    meaning = STATUS_DESCRIPTIONS.get("stopped" if is_start_blocked(intent) else intent["standing"], "")
     out.print(
         f"Intent {intent['intent']} from {intent['member']}: {intent['standing']}"
         + (f" ({meaning})" if meaning else "")
@@ -268,18 +279,18 @@ def _print_agent_sql(out: Console, intent: IntentDetails) -> None:
 
 def _print_requested_output(out: Console, group: Any, intent: IntentDetails) -> None:
     """Print one output asset with everything that is asked for it. Nothing is left out."""
-    classed = ", ".join(intent["data_classes"].get(group["asset"], ())) or "no data class"
-    back = "can be undone" if group["reversible"] else "cannot be undone"
+    data_classes = ", ".join(intent["data_classes"].get(group["asset"], ())) or "no data class"
+    reversibility = "can be undone" if group["reversible"] else "cannot be undone"
     if group["external_effect"]:
-        back = "has an external side effect that cannot be undone"
+        reversibility = "has an external side effect that cannot be undone"
     media = f", as {quote_if_needed(group['media_type'])}" if group["media_type"] else ""
-    out.print(f"  writes {group['asset']} ({classed}){media}; {back}")
+    out.print(f"  writes {group['asset']} ({data_classes}){media}; {reversibility}")
     for item in group["items"]:
         partition = f"partition {quote_if_needed(item['partition'])}, " if item["partition"] else ""
         before = f", replacing {shorten_id(item['previous'])}" if item.get("previous") else ""
         out.print(f"    {partition}generation {item['generation']}{before}")
-        for actuation in item.get("inputs", ()):
-            _print_input(out, "      ", actuation, intent["inputs"])
+        for version_id in item.get("inputs", ()):
+            _print_input(out, "      ", version_id, intent["inputs"])
     columns = ", ".join(quote_if_needed(name) for name in group["columns"])
     out.print(f"    columns {columns}" if columns else "    no columns declared")
     for note in group.get("column_notes", ()):
@@ -289,8 +300,8 @@ def _print_requested_output(out: Console, group: Any, intent: IntentDetails) -> 
             *(f"contains the values of {quote_if_needed(source)}" for source in note.get("copy_of", ())),
         ]
         out.print(f"    column {', '.join([quote_if_needed(note['name']), *facts])}")
-    for actuation in group["inputs"]:
-        _print_input(out, "    ", actuation, intent["inputs"])
+    for version_id in group["inputs"]:
+        _print_input(out, "    ", version_id, intent["inputs"])
     for crossing in group.get("crossings", ()):
         source, state = crossing.get("asset") or "another coalition's data", crossing["state"]
         classes = ", ".join(state.get("data_classes", ())) or "none"
@@ -302,33 +313,33 @@ def _print_requested_output(out: Console, group: Any, intent: IntentDetails) -> 
         out.print("    no governed inputs")
 
 
-def _print_input(out: Console, indent: str, actuation: str, inputs: Any) -> None:
-    known = inputs.get(actuation, {"held": False})
+def _print_input(out: Console, indent: str, version_id: str, inputs: Any) -> None:
+    known = inputs.get(version_id, {"held": False})
     if not known["held"]:
-        out.print(f"{indent}from {actuation}, which is not stored on this node")
+        out.print(f"{indent}from {version_id}, which is not stored on this node")
         return
     out.print(
         f"{indent}from {format_asset_partition(known['asset'], known['partition'])}, generation {known['generation']}"
-        f" ({shorten_id(actuation)}): owners {', '.join(known['owners']) or 'unknown'};"
+        f" ({shorten_id(version_id)}): owners {', '.join(known['owners']) or 'unknown'};"
         f" classes {', '.join(known['data_classes']) or 'none'}; tier {known['tier']}"
     )
 
 
-def is_decisive_cause(judged: AssetVote, cause: VoteCause) -> bool:
+def is_decisive_cause(evaluation: AssetVote, cause: VoteCause) -> bool:
     """Return whether a cause explains the outcome of a vote, rather than adding a restriction to it.
 
     A rule that restricts is not the reason for a refusal: without the refusal, it would still restrict. But if no
     column is left, the rules that take columns away are the reason.
     """
-    is_empty = any(other["code"] == "extent_empty" for other in judged["causes"])
+    is_empty = any(other["code"] == "extent_empty" for other in evaluation["causes"])
     if is_empty and "columns" in cause["parameters"]:
         return True
-    return judged["mode"] not in ("refuse", "defer") or cause.get("mode") != "restrict"
+    return evaluation["mode"] not in ("refuse", "defer") or cause.get("mode") != "restrict"
 
 
-def get_vote_cause_label(judged: AssetVote, cause: VoteCause) -> str:
+def get_vote_cause_label(evaluation: AssetVote, cause: VoteCause) -> str:
     """Return the label that introduces a cause of a vote."""
-    return "because" if is_decisive_cause(judged, cause) else "also restricted:"
+    return "because" if is_decisive_cause(evaluation, cause) else "also restricted:"
 
 
 def get_intent_cause_label(cause: VoteCause, *, is_open: bool = True) -> str:
@@ -340,10 +351,12 @@ def _print_distinguishing_details(out: Console, intent: WaitingIntent) -> None:
     """Print the facts that distinguish a waiting intent from other intents for the same versions."""
     # Without an intent, nobody has been asked yet. Run and step are then printed in the line before.
     names = ("requester", "purpose", "realm", "job", *(("run", "step") if intent["intent"] else ()))
-    words = {"requester": "by", "purpose": "for", "realm": "in"}
+    prepositions = {"requester": "by", "purpose": "for", "realm": "in"}
     values = dict(intent)
     facts = [
-        f"{words.get(name, name)} {quote_if_needed(str(values[name]))}" for name in names if values[name]
+        f"{prepositions.get(name, name)} {quote_if_needed(str(values[name]))}"
+        for name in names
+        if values[name]
     ]
     if facts:
         out.print(f"  {', '.join(facts)}")
@@ -363,14 +376,16 @@ def print_waiting_intents(out: Console, rows: list[WaitingIntent], member: str) 
     if not rows:
         out.print("Nothing is waiting.")
     for intent in rows:
-        wanted = "review" if {need["code"] for need in intent["needs"]} == {"code_review"} else "approval"
-        whose = (
+        required_action = (
+            "review" if {need["code"] for need in intent["needs"]} == {"code_review"} else "approval"
+        )
+        partner_suffix = (
             ""
             if intent["member"] == member
-            else f" (from {intent['member']}, awaiting {wanted} by your organization)"
+            else f" (from {intent['member']}, awaiting {required_action} by your organization)"
         )
-        waits = f"{format_intent_status(intent)} since {format_time(intent['at'])}"
-        out.print(f"{format_asset_versions(intent['assets'])}: {waits}{whose}")
+        status_text = f"{format_intent_status(intent)} since {format_time(intent['at'])}"
+        out.print(f"{format_asset_versions(intent['assets'])}: {status_text}{partner_suffix}")
         if intent["intent"]:
             out.print(f"  intent {intent['intent']}")
         else:
@@ -387,9 +402,9 @@ def print_waiting_intents(out: Console, rows: list[WaitingIntent], member: str) 
         silent = [name for name, vote in intent["votes"].items() if vote == "silent"]
         if silent and intent["member"] == member:
             out.print(f"  no response from: {', '.join(silent)}")
-        without = [f"{n} ({v})" for n, v in intent["votes"].items() if v not in VOTES]
-        if without and intent["member"] == member:
-            out.print(f"  did not vote: {', '.join(without)}")
+        nonvoters = [f"{n} ({v})" for n, v in intent["votes"].items() if v not in VOTE_VALUES]
+        if nonvoters and intent["member"] == member:
+            out.print(f"  did not vote: {', '.join(nonvoters)}")
         for need in intent["needs"]:
             # The sentence about a copy has its own verb, and the command.
             out.print(f"  {'' if need['code'].startswith('copy_') else 'needs '}{format_reason(need)}")

@@ -105,40 +105,47 @@ def ticket(
     from comity.node.signing.context import decode_credential_body
     from comity.node.signing.counterparts import load_credentials_for_run, switch_credential
 
-    hand = at.load_signing_context(passphrase_file)
-    held, *others = load_credentials_for_run(hand, credential)
-    holder = hand.load_holder_identity(key, held)
-    words = TicketOptions(
+    signing = at.load_signing_context(passphrase_file)
+    credential_record, *others = load_credentials_for_run(signing, credential)
+    holder = signing.load_holder_identity(key, credential_record)
+    ticket_options = TicketOptions(
         run=run,
         job=job,
         assets=tuple(asset),
         partitions=tuple(partition or ()),
         purpose=purpose,
         minutes=minutes,
-        domains=hand.read_member_domains(),
+        domains=signing.read_member_domains(),
     )
-    warnings = find_ticket_scope_problems(decode_credential_body(held), words, holder.member)
+    warnings = find_ticket_scope_problems(
+        decode_credential_body(credential_record), ticket_options, holder.member
+    )
     print_warnings(warnings, strict=strict)
     require_unused_path(out, force=force)
-    if out is None and not _is_run_paused(hand, run):
+    if out is None and not _is_run_paused(signing, run):
         raise ConfigError(
             "No matching paused run was found. Specify the ID of a paused run with --run, or write the"
             " ticket to a file with --out."
         )
-    record = sign_launch_ticket(holder, words)
-    further = [sign_launch_ticket(switch_credential(holder, other), words) for other in others]
-    _deliver_tickets(hand, [record, *further], out, force=force)
+    record = sign_launch_ticket(holder, ticket_options)
+    other_tickets = [sign_launch_ticket(switch_credential(holder, other), ticket_options) for other in others]
+    _deliver_tickets(signing, [record, *other_tickets], out, force=force)
     which, where = (
         f"run {run}" if run else "a single run",
         f"written to {out}" if out else "which will now resume",
     )
     file = str(out) if out else ""
-    value = {"ticket": record.id.hex(), "file": file, "credential": held.id.hex(), "warnings": warnings}
+    value = {
+        "ticket": record.id.hex(),
+        "file": file,
+        "credential": credential_record.id.hex(),
+        "warnings": warnings,
+    }
     show_lines(value, at.as_json, f"Signed ticket {record.id.hex()} for {which}, {where}")
 
 
 def _deliver_tickets(
-    hand: SigningContext, tickets: list[SignedRecord], out: Path | None, *, force: bool
+    signing: SigningContext, tickets: list[SignedRecord], out: Path | None, *, force: bool
 ) -> None:
     """Give the tickets of a run, one for each coalition, to the node or to a file."""
     from comity.node.node_dir.private_files import write_file
@@ -147,17 +154,17 @@ def _deliver_tickets(
         write_file(out, b"".join(record.to_bytes() for record in tickets), replace=force)
     if out is None:
         for ticket in tickets:
-            hand.deliver(ticket, None)
+            signing.deliver(ticket, None)
 
 
-def _is_run_paused(hand: SigningContext, run: str) -> bool:
+def _is_run_paused(signing: SigningContext, run: str) -> bool:
     """Whether a run waits. A run whose results wait to be copied for partners is over."""
     from comity.node.signing.counterparts import list_coalition_contexts
 
     rows = (
         [
             row
-            for coalition in list_coalition_contexts(hand)
+            for coalition in list_coalition_contexts(signing)
             for row in coalition.create_reader_client().list_waiting_intents()
         ]
         if run

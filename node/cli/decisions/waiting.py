@@ -1,4 +1,4 @@
-"""`comity waiting`: list the intents, copies and proposals that wait. `intent_words` prints the entries."""
+"""`comity waiting`: list the intents, copies and proposals that wait. `intent_output` prints the entries."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ app = create_command_group()
     "waiting",
     "comity waiting",
     "comity waiting --json",
-    in_each=True,
+    per_coalition=True,
     option_help={
         "outcome": (
             "Only show steps with this status: `asking` (votes are being collected), `deferred` (waiting for"
@@ -34,15 +34,15 @@ def waiting(at: ListOptions) -> None:
     before they are sent to partners are also listed. Finally, the command lists proposed configuration
     versions (epochs) that your organization has not signed yet.
     """
-    hand = at.load_signing_context()
+    signing = at.load_signing_context()
     page = fetch_page(at, "waiting")
 
     def print_pending(out: Console) -> None:
         proposed = [
-            proposal for proposal in hand.create_reader_client().list_proposals() if proposal["yours"]
+            proposal for proposal in signing.create_reader_client().list_proposals() if proposal["yours"]
         ]
         if page.rows or not proposed:
-            print_waiting_intents(out, page.rows, hand.read_config().member)
-        print_proposals(out, hand, proposed)
+            print_waiting_intents(out, page.rows, signing.read_config().member)
+        print_proposals(out, signing, proposed)
 
     show_list(page, at, print_pending)

@@ -1,6 +1,6 @@
 """`comity why`: asks each coalition, and prints the details below the first line: requests, causes, fixes, work.
 
-`why_first_line` has the first line, and `why_subject` the decisions about one person.
+`why_summary` has the first line, and `why_subject` the decisions about one person.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from comity.node.cli.decisions.cause import convert_catalog_entry_to_json
 from comity.node.cli.decisions.decision_output import print_decision_details, print_reason
 from comity.node.cli.decisions.evaluation_traces import print_evidence_checks
 from comity.node.cli.decisions.intent_output import (
-    VOTES,
+    VOTE_VALUES,
     format_asset_partitions,
     get_declared_columns,
     get_intent_cause_label,
@@ -67,7 +67,7 @@ if TYPE_CHECKING:
 
 app = create_command_group()
 
-_UNRECOGNISED: Final = {
+_UNRECOGNIZED_CODE_MESSAGES: Final = {
     (True, False): (
         "The publishers recognize this code, but only with a different set of installed packages."
     ),
@@ -76,18 +76,18 @@ _UNRECOGNISED: Final = {
     (False, False): "No publisher recognizes this code. Run it in a preview, then accept the preview.",
 }
 """By whether reference values name the code, and the packages."""
-STANDINGS_OPEN: Final = frozenset({"asking", "deferred", "held"})
+OPEN_STATUSES: Final = frozenset({"asking", "deferred", "held"})
 
-FOUND_WRONG: Final = {
+INVALID_STATE_PHRASES: Final = {
     "barred": "was invalidated",
     "marked": "is tainted because an input was invalidated",
     "quarantined": "was invalidated",
     "rolled_back": "was invalidated",
 }
 
-_RESTRICTED: Final = "input_restricted"
+_INPUT_RESTRICTED_CODE: Final = "input_restricted"
 """The code of a step whose own function failed. The bridge did not refuse it."""
-_OF_DISCARDS: Final[tuple[Family, ...]] = ("bridge", "cause", "node")
+_DISCARD_CODE_FAMILIES: Final[tuple[Family, ...]] = ("bridge", "cause", "node")
 """Families of the codes that say why a staged output was discarded. The bridge or the node gives them."""
 
 
@@ -154,18 +154,18 @@ def why(
         raise ConfigError("--column requires an asset and cannot be used with --subject.")
     if not what and subject is None:
         raise ConfigError("Specify a run, an asset, or a record ID. To look up a person, use --subject.")
-    if not at.as_json and not at.coalition and at.load_signing_context().home.undecided is not None:
+    if not at.as_json and not at.coalition and at.load_signing_context().home.selection_error is not None:
         _explain_across_coalitions(at, what, column, subject, full=full)
     elif subject is not None:
         _run_subject_search(at, subject, what)
     else:
-        reasons = _fetch_explanation(at, what, column)
+        explanation = _fetch_explanation(at, what, column)
         codes = {
-            code: list(map(convert_catalog_entry_to_json, listed))
-            for code, listed in _collect_code_explanations(reasons)
+            code: list(map(convert_catalog_entry_to_json, code_pages))
+            for code, code_pages in _collect_code_explanations(explanation)
         }
-        value = reasons | {"answer": format_summary_line([reasons]), "codes": codes}
-        print_output(value, at.as_json, lambda out: _print_explanation(out, reasons, full=full))
+        value = explanation | {"answer": format_summary_line([explanation]), "codes": codes}
+        print_output(value, at.as_json, lambda out: _print_explanation(out, explanation, full=full))
 
 
 def _run_subject_search(at: CommonOptions, subject: str, what: str) -> None:
@@ -175,13 +175,13 @@ def _run_subject_search(at: CommonOptions, subject: str, what: str) -> None:
 
 
 def _fetch_explanation(at: CommonOptions, what: str, column: str) -> WhyResponse:
-    reasons = at.load_signing_context().create_reader_client().get_explanation(what, column)
-    if column and not reasons["column"]:
+    explanation = at.load_signing_context().create_reader_client().get_explanation(what, column)
+    if column and not explanation["column"]:
         raise ConfigError(
             "The node is running an older version of Comity that does not support --column. Restart the"
             f" node, or pass {what}.{column} as the argument instead."
         )
-    return reasons
+    return explanation
 
 
 def _explain_across_coalitions(
@@ -200,56 +200,62 @@ def _explain_across_coalitions(
         )
         return
     memberships = list(list_all_coalitions(home).values())
-    answers: dict[str, WhyResponse] = {}
-    silent: list[str] = []
-    for belonging in filter_active_coalitions(memberships):
-        coalition = belonging.coalition or belonging.name
+    explanations: dict[str, WhyResponse] = {}
+    error_notes: list[str] = []
+    for membership in filter_active_coalitions(memberships):
+        coalition = membership.coalition or membership.name
         try:
-            answers[coalition] = _fetch_explanation(replace(at, coalition=coalition), what, column)
+            explanations[coalition] = _fetch_explanation(replace(at, coalition=coalition), what, column)
         except NotFoundError:
             continue
         except ComityError:
             # The part of this coalition reports the error.
-            silent.append(
-                f" The coalition {get_coalition_label(belonging, memberships)} could not be queried."
+            error_notes.append(
+                f" The coalition {get_coalition_label(membership, memberships)} could not be queried."
             )
-    headline = format_summary_line(list(answers.values())) if answers else ""
+    headline = format_summary_line(list(explanations.values())) if explanations else ""
     if headline:
-        out.print(headline + "".join(silent))
+        out.print(headline + "".join(error_notes))
 
     printed: list[str] = []
 
     def print_coalition_section(coalition: str) -> None:
-        here = replace(at, coalition=coalition)
+        coalition_options = replace(at, coalition=coalition)
         # Commands in the text name the coalition of the home that was opened last.
-        here.load_signing_context()
-        reasons = answers.get(coalition) or _fetch_explanation(here, what, column)
-        if _has_no_matching_records(reasons) and not all(map(_has_no_matching_records, answers.values())):
+        coalition_options.load_signing_context()
+        explanation = explanations.get(coalition) or _fetch_explanation(coalition_options, what, column)
+        if _has_no_matching_records(explanation) and not all(
+            map(_has_no_matching_records, explanations.values())
+        ):
             out.print("This coalition has no matching records.")
         else:
-            _print_explanation(out, reasons, full=full, headline=headline, printed=printed)
+            _print_explanation(out, explanation, full=full, headline=headline, printed=printed)
 
     run_for_each_coalition(home, print_coalition_section)
 
 
-def _has_no_matching_records(reasons: WhyResponse) -> bool:
-    known = (reasons["intents"], reasons["unasked"], reasons["refused"])
-    return reasons["what"] == "asset" and not (any(known) or reasons["actuation"] or reasons["observed"])
+def _has_no_matching_records(explanation: WhyResponse) -> bool:
+    known = (explanation["intents"], explanation["unasked"], explanation["refused"])
+    return explanation["what"] == "asset" and not (
+        any(known) or explanation["actuation"] or explanation["observed"]
+    )
 
 
-def _collect_code_explanations(reasons: WhyResponse) -> Iterable[tuple[str, tuple[CatalogEntry, ...]]]:
+def _collect_code_explanations(explanation: WhyResponse) -> Iterable[tuple[str, tuple[CatalogEntry, ...]]]:
     """Return the codes in an answer, each with its texts. The codes of a policy's own rules are left out."""
     from comity.node.messages.catalog import load_catalog
 
-    codes: set[str] = {term["code"] for step in reasons["unasked"] for term in step["causes"]}
-    codes |= {code for refusal in reasons["refused"] for code in refusal["codes"]}
-    for request in reasons["intents"]:
-        asked = request["intent"]
+    codes: set[str] = {term["code"] for step in explanation["unasked"] for term in step["causes"]}
+    codes |= {code for refusal in explanation["refused"] for code in refusal["codes"]}
+    for request in explanation["intents"]:
+        intent = request["intent"]
         codes |= {term["code"] for row in request["work"] for term in row["discarded"]}
         votes = request["decision"]["votes"] if request["decision"] is not None else []
-        codes |= {term["code"] for term in (*asked.get("causes", ()), *asked.get("needs", ()))}
-        codes |= {cause["code"] for way in asked.get("ways", ()) for cause in way["causes"]}
-        codes |= {vote for vote in asked.get("votes", {}).values() if vote not in VOTES}
+        codes |= {term["code"] for term in (*intent.get("causes", ()), *intent.get("needs", ()))}
+        codes |= {
+            cause["code"] for execution_mode in intent.get("ways", ()) for cause in execution_mode["causes"]
+        }
+        codes |= {vote for vote in intent.get("votes", {}).values() if vote not in VOTE_VALUES}
         for vote in votes:
             for group in vote["classes"]:
                 codes |= {term["code"] for term in (*group["causes"], *group["needs"], *group["obligations"])}
@@ -257,7 +263,12 @@ def _collect_code_explanations(reasons: WhyResponse) -> Iterable[tuple[str, tupl
 
 
 def _print_explanation(
-    out: Console, reasons: WhyResponse, *, full: bool, headline: str = "", printed: list[str] | None = None
+    out: Console,
+    explanation: WhyResponse,
+    *,
+    full: bool,
+    headline: str = "",
+    printed: list[str] | None = None,
 ) -> None:
     """Print the answer of one coalition. Its first line is left out if it is the `headline` of all coalitions.
 
@@ -265,44 +276,46 @@ def _print_explanation(
         printed: the reasons against copies that other parts have printed. They hold for all coalitions.
     """
     # One coalition alone cannot tell why a column is missing.
-    if (answer := format_summary_line([reasons])) != headline and not (headline and reasons.get("column")):
-        out.print(answer)
-    if "undecidable" in reasons:
-        out.print(f"No decisions can be made: {reasons['undecidable']}")
-    requests, is_current = reasons["intents"], "realm" in reasons
-    if reasons["what"] == "asset":
-        meant = select_relevant_intents(reasons) if is_current else []
+    if (summary := format_summary_line([explanation])) != headline and not (
+        headline and explanation.get("column")
+    ):
+        out.print(summary)
+    if "undecidable" in explanation:
+        out.print(f"No decisions can be made: {explanation['undecidable']}")
+    requests, is_current = explanation["intents"], "realm" in explanation
+    if explanation["what"] == "asset":
+        relevant = select_relevant_intents(explanation) if is_current else []
         requests = (
-            meant
-            if meant and not full
-            else [narrow_intent_to_asset(request, reasons["name"]) for request in requests]
+            relevant
+            if relevant and not full
+            else [narrow_intent_to_asset(request, explanation["name"]) for request in requests]
         )
-        if reasons.get("column") and meant and not reasons["observed"]:
-            _print_column_details(out, reasons, meant[-1])
-        _print_asset_status(out, reasons, full=full)
-    elif full and reasons["what"] == "run":
-        count = len(requests) + reasons["intents_more"]
+        if explanation.get("column") and relevant and not explanation["observed"]:
+            _print_column_details(out, explanation, relevant[-1])
+        _print_asset_status(out, explanation, full=full)
+    elif full and explanation["what"] == "run":
+        count = len(requests) + explanation["intents_more"]
         intents = "one intent" if count == 1 else f"{count or 'no'} intents"
-        out.print(f"Run {quote_if_needed(reasons['name'])}: this node knows of {intents}.")
-    elif full and reasons["what"] != "intent":
+        out.print(f"Run {quote_if_needed(explanation['name'])}: this node knows of {intents}.")
+    elif full and explanation["what"] != "intent":
         out.print(
-            f"{reasons['what'].replace('_', ' ').capitalize()} {reasons['name']} belongs to the following"
+            f"{explanation['what'].replace('_', ' ').capitalize()} {explanation['name']} belongs to the following"
             " intent."
         )
-    _print_refusals(out, reasons, [] if printed is None else printed)
-    for step in reasons["unasked"]:
+    _print_refusals(out, explanation, [] if printed is None else printed)
+    for step in explanation["unasked"]:
         _print_unsubmitted_step(out, step)
     for request in requests:
-        _print_intent_explanation(out, request, reasons, full=full)
-    if reasons["intents_more"]:
-        out.print(f"{reasons['intents_more']} older intents are not shown.")
+        _print_intent_explanation(out, request, explanation, full=full)
+    if explanation["intents_more"]:
+        out.print(f"{explanation['intents_more']} older intents are not shown.")
 
 
-def _print_refusals(out: Console, reasons: WhyResponse, printed: list[str]) -> None:
+def _print_refusals(out: Console, explanation: WhyResponse, printed: list[str]) -> None:
     from comity.node.messages.catalog import find_catalog_entry
     from comity.protocol.pooling.records import is_site_response_asset
 
-    for refusal in reasons["refused"]:
+    for refusal in explanation["refused"]:
         if is_copy_refusal(refusal):
             if refusal["message"] in printed:
                 continue
@@ -314,11 +327,11 @@ def _print_refusals(out: Console, reasons: WhyResponse, printed: list[str]) -> N
         line = f"  {escape_invisible(refusal['message'])}"
         # Each coalition keeps a step's message, so its commands may be about another one than this answer.
         out.print(line if is_copy_refusal(refusal) or get_running_command().is_local else VerbatimText(line))
-        if is_copy_refusal(refusal) and is_site_response_asset(reasons["name"]):
+        if is_copy_refusal(refusal) and is_site_response_asset(explanation["name"]):
             # The message about an answer has its own advice. That of the codes is for assets.
             continue
         for code in refusal["codes"]:
-            page = find_catalog_entry(code, *_OF_DISCARDS)
+            page = find_catalog_entry(code, *_DISCARD_CODE_FAMILIES)
             if page is not None:
                 out.print(f"    Who can fix it: {page.who}. {page.how}")
             out.print(f"    comity cause {quote_for_shell(code)}")
@@ -332,14 +345,16 @@ def _format_refusal_heading(refusal: BridgeRefusal) -> str:
         return "A copy was withheld from partners"
     if not refusal["step"]:
         return "Refused before the first step"
-    return f"{'Failed' if _RESTRICTED in refusal['codes'] else 'Refused'} in your code location"
+    return f"{'Failed' if _INPUT_RESTRICTED_CODE in refusal['codes'] else 'Refused'} in your code location"
 
 
 def _print_unsubmitted_step(out: Console, step: WaitingSummary) -> None:
     """Print a step of a held run for which nobody could be asked yet."""
-    from comity.node.messages.reason_text import STANDINGS
+    from comity.node.messages.reason_text import STATUS_DESCRIPTIONS
 
-    out.print(f"Step {quote_if_needed(step['step'])}: {step['standing']} ({STANDINGS[step['standing']]})")
+    out.print(
+        f"Step {quote_if_needed(step['step'])}: {step['standing']} ({STATUS_DESCRIPTIONS[step['standing']]})"
+    )
     out.print(
         f"  requested: {format_asset_partitions(step['assets'])}, waiting since {format_time(step['at'])}"
     )
@@ -347,34 +362,34 @@ def _print_unsubmitted_step(out: Console, step: WaitingSummary) -> None:
         print_reason(out, "because", cause, "", ("node", "cause"), step)
 
 
-def _print_asset_status(out: Console, reasons: WhyResponse, *, full: bool) -> None:
-    slot = format_asset_partition(reasons["name"], reasons["partition"] or "")
-    if reasons["observed"]:
+def _print_asset_status(out: Console, explanation: WhyResponse, *, full: bool) -> None:
+    asset_label = format_asset_partition(explanation["name"], explanation["partition"] or "")
+    if explanation["observed"]:
         out.print("  Its steps run without enforcement. To see what the rules would do, run:")
-        out.print(f"    comity audit-mode report --asset {quote_for_shell(reasons['name'])}")
-    if full and reasons["actuation"]:
+        out.print(f"    comity audit-mode report --asset {quote_for_shell(explanation['name'])}")
+    if full and explanation["actuation"]:
         out.print(
-            f"{slot}: the latest committed version known to this node is {shorten_id(reasons['actuation'])},"
-            f" generation {reasons['generation']}."
+            f"{asset_label}: the latest committed version known to this node is {shorten_id(explanation['actuation'])},"
+            f" generation {explanation['generation']}."
         )
-    for mark in reasons["marks"]:
+    for mark in explanation["marks"]:
         out.print(f"  {'outdated' if mark['kind'] == 'epoch' else 'tainted'}: {mark['message']}")
-    for cause in reasons.get("unvouched", ()):
+    for cause in explanation.get("unvouched", ()):
         out.print(f"  no voucher, because {cause['message']} [{cause['code']}]")
-    if reasons["wrong"] is None:
-        for cause in reasons.get("barred", ()):
+    if explanation["wrong"] is None:
+        for cause in explanation.get("barred", ()):
             out.print(f"  steps cannot read this version, because {cause['message']} [{cause['code']}]")
-    _print_invalid_version(out, reasons)
-    if reasons["actuation"] or reasons["wrong"] is not None or reasons["observed"]:
+    _print_invalid_version(out, explanation)
+    if explanation["actuation"] or explanation["wrong"] is not None or explanation["observed"]:
         return
-    if not reasons["governed"] and reasons["intents"]:
-        out.print(f"  {_explain_why_governed(reasons)}")
-    elif not reasons["governed"] or reasons["intents"]:
+    if not explanation["governed"] and explanation["intents"]:
+        out.print(f"  {_explain_why_governed(explanation)}")
+    elif not explanation["governed"] or explanation["intents"]:
         return
-    elif has_member_prefix(reasons["name"], [reasons["member"]]):
+    elif has_member_prefix(explanation["name"], [explanation["member"]]):
         out.print("  To see how a write would be decided, do a dry run:")
-        path = AssetName.from_id(reasons["name"]).path
-        path += f"@{reasons['partition']}" if reasons["partition"] else ""
+        path = AssetName.from_id(explanation["name"]).path
+        path += f"@{explanation['partition']}" if explanation["partition"] else ""
         out.print(f"    comity intent explain --asset {quote_for_shell(path)}")
     else:
         out.print(
@@ -384,32 +399,34 @@ def _print_asset_status(out: Console, reasons: WhyResponse, *, full: bool) -> No
         out.print("    comity node status")
 
 
-def _print_column_details(out: Console, reasons: WhyResponse, request: ExplainedIntent) -> None:
+def _print_column_details(out: Console, explanation: WhyResponse, request: ExplainedIntent) -> None:
     """Say the classes of a column, and what its first line leaves open. The intent is narrowed to the asset."""
-    decided, column = request["decision"], reasons["column"].casefold()
-    if decided is None or not decided["outputs"]:
+    decision, column = request["decision"], explanation["column"].casefold()
+    if decision is None or not decision["outputs"]:
         return
     for origin in request["column_classes"]:
         source = f"column {quote_if_needed(origin['column'])} of " if origin["column"] else ""
-        whence = (
+        inheritance = (
             f", inherited from {source}{escape_invisible(origin['asset']) or 'an input'}"
-            if origin["asset"] != reasons["name"]
+            if origin["asset"] != explanation["name"]
             else ""
         )
-        out.print(f"  The column has the class {origin['data_class']}{whence or ', assigned in this asset'}.")
-    outputs = [part for part in decided["outputs"] if part["partition"] == reasons["partition"]]
-    output = (outputs or decided["outputs"])[0]
+        out.print(
+            f"  The column has the class {origin['data_class']}{inheritance or ', assigned in this asset'}."
+        )
+    outputs = [part for part in decision["outputs"] if part["partition"] == explanation["partition"]]
+    output = (outputs or decision["outputs"])[0]
     declared = {name.casefold(): name for name in get_declared_columns(request["intent"], output)}
     obligations = [
         obligation
         for obligation in output["obligations"]
         if column
-        in map(str.casefold, resolve_obligation_columns(obligation["parameters"], [reasons["column"]]))
+        in map(str.casefold, resolve_obligation_columns(obligation["parameters"], [explanation["column"]]))
     ]
     for obligation in obligations:
         out.print(f"  obligation: {format_reason(obligation)}")
     is_explained = bool(request["column_classes"] or obligations)
-    if not is_explained and (reasons["column_stored"] or column in declared):
+    if not is_explained and (explanation["column_stored"] or column in declared):
         out.print("  The records do not assign the column a class, such as personal.")
     causes = list_vote_causes(request)
     in_causes = {name for cause in causes for name in split_cause_parameter(cause, "columns")}
@@ -432,12 +449,12 @@ def _print_likely_causes(out: Console, causes: Sequence[VoteCause]) -> None:
         )
 
 
-def _explain_why_governed(reasons: WhyResponse) -> str:
+def _explain_why_governed(explanation: WhyResponse) -> str:
     """Say why an asset is judged although no policy names it: it has the data classes of its inputs."""
-    for asked in reasons["intents"]:
-        if is_offered_extract(asked["intent"], reasons["name"]):
+    for request in explanation["intents"]:
+        if is_offered_extract(request["intent"], explanation["name"]):
             return "No policy lists this asset. It is evaluated because it is offered for pooled queries."
-        for version in asked["intent"]["inputs"].values():
+        for version in request["intent"]["inputs"].values():
             if classes := ", ".join(version.get("data_classes", ())):
                 return (
                     f"No policy lists this asset. It inherits the class {classes} from its input"
@@ -446,91 +463,93 @@ def _explain_why_governed(reasons: WhyResponse) -> str:
     return "No policy lists this asset. It is evaluated because a policy covers one of the step's inputs."
 
 
-def _print_invalid_version(out: Console, reasons: WhyResponse) -> None:
+def _print_invalid_version(out: Console, explanation: WhyResponse) -> None:
     """Print the state of a version that was found wrong, the reasons, and what to do."""
-    if (wrong := reasons["wrong"]) is None:
+    if (invalid_version := explanation["wrong"]) is None:
         return
-    which = f"The most recently written version (generation {wrong['generation']})"
+    which = f"The most recently written version (generation {invalid_version['generation']})"
     # In any other state, "This version" would be the newer request, of which the first line speaks.
-    if not reasons.get("realm") or summarize_asset(reasons).state in (
+    if not explanation.get("realm") or summarize_asset(explanation).state in (
         AssetState.INVALIDATED,
         AssetState.TAINTED,
     ):
-        which = "This version" if wrong["actuation"] == reasons["actuation"] else which
-    out.print(f"  {which} {FOUND_WRONG[wrong['state']]}: {wrong['message']}")
-    _print_invalidation_causes(out, wrong)
+        which = "This version" if invalid_version["actuation"] == explanation["actuation"] else which
+    out.print(f"  {which} {INVALID_STATE_PHRASES[invalid_version['state']]}: {invalid_version['message']}")
+    _print_invalidation_causes(out, invalid_version)
 
 
-def _print_invalidation_causes(out: Console, wrong: InvalidatedVersionDetails) -> None:
-    for cause in wrong["causes"]:
+def _print_invalidation_causes(out: Console, invalid_version: InvalidatedVersionDetails) -> None:
+    for cause in invalid_version["causes"]:
         out.print(f"    because {cause['message']} [{cause['code']}]")
-    out.print(f"    {wrong['deed']}", *(f"      {line}" for line in wrong["commands"]))
+    out.print(f"    {invalid_version['deed']}", *(f"      {line}" for line in invalid_version["commands"]))
 
 
 def _print_intent_explanation(
-    out: Console, request: ExplainedIntent, reasons: WhyResponse, *, full: bool
+    out: Console, request: ExplainedIntent, explanation: WhyResponse, *, full: bool
 ) -> None:
     """Print one intent: what was wanted, its standing, the reasons, and the work under it."""
-    from comity.node.messages.reason_text import STANDINGS
+    from comity.node.messages.reason_text import STATUS_DESCRIPTIONS
 
-    asked, decided = request["intent"], request["decision"]
-    standing: str = asked["standing"]
-    of_permit = standing == "permitted" and decided is not None and not is_start_blocked(asked)
-    words = STANDINGS.get("stopped" if is_start_blocked(asked) else standing, "")
-    meaning = describe_permit_usage(request, reasons["now"]) if of_permit else words
-    if standing == "refused" and decided is not None and decided["outcome"] == "defer":
-        standing, meaning = (
+    intent, decision = request["intent"], request["decision"]
+    status: str = intent["standing"]
+    has_usable_permit = status == "permitted" and decision is not None and not is_start_blocked(intent)
+    status_text = STATUS_DESCRIPTIONS.get("stopped" if is_start_blocked(intent) else status, "")
+    meaning = describe_permit_usage(request, explanation["now"]) if has_usable_permit else status_text
+    if status == "refused" and decision is not None and decision["outcome"] == "defer":
+        status, meaning = (
             "not included",
             "the permit covers only the step's other outputs; rerun the step later",
         )
     # People pass on the id of an intent that still waits.
-    number = f" {shorten_id(asked['intent'])}" if full or asked["open"] else ""
-    detail = f", {meaning}" if of_permit else f" ({meaning})" if meaning else ""
-    out.print(f"Intent{number} from {asked['member']}: {standing}{detail}")
-    wanted = format_asset_partitions(asked["assets"], reasons["name"] if reasons["what"] == "asset" else "")
-    step = f", step {quote_if_needed(asked['step'])}" if asked["step"] else ""
-    out.print(f"  requested: {wanted}, for {asked['purpose']}, in {asked['realm']}")
-    out.print(
-        f"  by {asked['requester']}, in run {quote_if_needed(asked['run'])}{step}, {format_time(asked['at'])}"
+    number = f" {shorten_id(intent['intent'])}" if full or intent["open"] else ""
+    detail = f", {meaning}" if has_usable_permit else f" ({meaning})" if meaning else ""
+    out.print(f"Intent{number} from {intent['member']}: {status}{detail}")
+    requested_assets = format_asset_partitions(
+        intent["assets"], explanation["name"] if explanation["what"] == "asset" else ""
     )
-    if newer := asked.get("replaced_by"):
+    step = f", step {quote_if_needed(intent['step'])}" if intent["step"] else ""
+    out.print(f"  requested: {requested_assets}, for {intent['purpose']}, in {intent['realm']}")
+    out.print(
+        f"  by {intent['requester']}, in run {quote_if_needed(intent['run'])}{step}, {format_time(intent['at'])}"
+    )
+    if newer := intent.get("replaced_by"):
         out.print(f"  replaced by intent {shorten_id(newer)}, because the run submitted a new request")
     _print_code_change(out, request)
-    if full or asked.get("way", "staged") != "staged":
-        print_execution_modes(out, asked)
+    if full or intent.get("way", "staged") != "staged":
+        print_execution_modes(out, intent)
     _print_code_statements(out, request.get("statements", {}))
     for sentence in dict.fromkeys(map(describe_voucher, request.get("vouched", ()))):
         out.print(f"  {sentence}")
-    _print_approvals(out, asked["approvals"])
-    has_failed = bool(list_failure_messages(request, reasons["refused"]))
+    _print_approvals(out, intent["approvals"])
+    has_failed = bool(list_failure_messages(request, explanation["refused"]))
     # A node of an earlier release does not list them.
     written = [
         row
         for row in request.get("written", ())
-        if reasons["what"] != "asset" or row["asset"] == reasons["name"]
+        if explanation["what"] != "asset" or row["asset"] == explanation["name"]
     ]
     if (
-        decided is not None
-        and standing in STANDINGS_OPEN
-        and not is_start_blocked(asked)
+        decision is not None
+        and status in OPEN_STATUSES
+        and not is_start_blocked(intent)
         and not request["work"]
     ):
         out.print(
-            f"  the earlier decision from {format_time(decided['t'])} no longer applies, because a new vote was"
+            f"  the earlier decision from {format_time(decision['t'])} no longer applies, because a new vote was"
             " requested"
         )
-    elif decided is not None:
+    elif decision is not None:
         print_decision_details(
-            out, decided, asked, decided["quorum"], has_failed=has_failed, full=full, written=written
+            out, decision, intent, decision["quorum"], has_failed=has_failed, full=full, written=written
         )
-    if decided is None or standing in STANDINGS_OPEN:
-        _print_undecided_intent(out, asked)
-    _print_evidence(out, asked, full=full)
-    _print_work_records(out, request, reasons, full=full)
+    if decision is None or status in OPEN_STATUSES:
+        _print_undecided_intent(out, intent)
+    _print_evidence(out, intent, full=full)
+    _print_work_records(out, request, explanation, full=full)
     for row in (row for row in written if "seen" in row):
         out.print(f"  {row['asset']}: {row.get('seen')}")
     _print_withholding_caveat(out, written)
-    _print_missing_work_notes(out, request, reasons, has_failed=has_failed)
+    _print_missing_work_notes(out, request, explanation, has_failed=has_failed)
 
 
 def _print_code_change(out: Console, request: ExplainedIntent) -> None:
@@ -581,14 +600,17 @@ def describe_permit_usage(request: ExplainedIntent, now: int) -> str:
             part = " in part" if kind == "actuation" and _has_unfinished_work(request) else ""
             run = f" by run {quote_if_needed(rows[-1]['run'])}" if rows[-1]["run"] else ""
             last = request["work"][-1]
-            gone = (
+            suffix = (
                 "; the staged result was discarded"
                 if last["discarded"] and not is_served_extract(last)
                 else ""
             )
-            if kind == "actuation" and (wrong := rows[-1]["wrong"]) is not None:
-                gone += f"; generation {wrong['generation']} {FOUND_WRONG[wrong['state']]}"
-            return f"and {done}{part} at {format_time(rows[-1]['at'])}{run}{gone}"
+            if kind == "actuation" and (invalid_version := rows[-1]["wrong"]) is not None:
+                suffix += (
+                    f"; generation {invalid_version['generation']}"
+                    f" {INVALID_STATE_PHRASES[invalid_version['state']]}"
+                )
+            return f"and {done}{part} at {format_time(rows[-1]['at'])}{run}{suffix}"
     expires = request["decision"]["expires"] if request["decision"] is not None else 0
     return (
         f"but the permit expired at {format_time(expires)}"
@@ -604,43 +626,45 @@ def _has_unfinished_work(request: ExplainedIntent) -> bool:
     return "start" in newest_kinds.values()
 
 
-def _print_undecided_intent(out: Console, asked: IntentDetails) -> None:
+def _print_undecided_intent(out: Console, intent: IntentDetails) -> None:
     """Print the state of an undecided intent: who said what, why, and what is missing."""
-    if asked["standing"] == "seen" and not asked["open"]:
-        out.print(f"  the deadline for a decision was {format_time(asked['body']['expires'])}")
-    is_unasked = asked.get("asks") == 0 and asked["standing"] == "held"
-    if is_unasked:
+    if intent["standing"] == "seen" and not intent["open"]:
+        out.print(f"  the deadline for a decision was {format_time(intent['body']['expires'])}")
+    is_awaiting_vote_request = intent.get("asks") == 0 and intent["standing"] == "held"
+    if is_awaiting_vote_request:
         out.print(
             "  no votes have been requested yet: the node is starting, or is waiting up to 30 seconds for"
             " the device specified by COMITY_ATTESTER"
         )
-    if not is_unasked:
-        for member, vote in asked.get("votes", {}).items():
-            if vote in VOTES:
+    if not is_awaiting_vote_request:
+        for member, vote in intent.get("votes", {}).items():
+            if vote in VOTE_VALUES:
                 out.print(f"  {member}: {vote}")
                 continue
-            print_reason(out, f"{member} did not vote:", {"code": vote}, "", ("decline",), asked)
-    for cause in asked.get("causes", ()):
+            print_reason(out, f"{member} did not vote:", {"code": vote}, "", ("decline",), intent)
+    for cause in intent.get("causes", ()):
         print_reason(
-            out, get_intent_cause_label(cause, is_open=asked["open"]), cause, "", ("cause", "node"), asked
+            out, get_intent_cause_label(cause, is_open=intent["open"]), cause, "", ("cause", "node"), intent
         )
-    for need in asked.get("needs", ()):
-        print_reason(out, "missing:" if asked["open"] else "was missing:", need, "", ("need", "node"), asked)
+    for need in intent.get("needs", ()):
+        print_reason(
+            out, "missing:" if intent["open"] else "was missing:", need, "", ("need", "node"), intent
+        )
         if need["code"] == "tier":
-            _print_tier_advice(out, asked)
+            _print_tier_advice(out, intent)
 
 
-def _print_evidence(out: Console, asked: IntentDetails, *, full: bool) -> None:
+def _print_evidence(out: Console, intent: IntentDetails, *, full: bool) -> None:
     """Print the tier of the evidence with its checks, if a device gave it, or if a tier or freshness is missing."""
-    terms = {term["code"] for term in (*asked.get("needs", ()), *asked.get("causes", ()))}
-    is_lacking = bool(terms & {"tier", "fresh", "trust_slope"})
-    if is_lacking and not asked["evidence"]:
+    codes = {term["code"] for term in (*intent.get("needs", ()), *intent.get("causes", ()))}
+    is_insufficient = bool(codes & {"tier", "fresh", "trust_slope"})
+    if is_insufficient and not intent["evidence"]:
         out.print(
             "  evidence: none, tier 0. `comity exec` can measure a command only if it runs the same Python"
             " interpreter as Comity."
         )
-    for evidence in (entry for entry in asked["evidence"] if "lines" in entry):
-        shows_all = is_lacking or evidence["type"] != "software"
+    for evidence in (entry for entry in intent["evidence"] if "lines" in entry):
+        shows_all = is_insufficient or evidence["type"] != "software"
         if not shows_all and not full:
             continue
         out.print(
@@ -652,13 +676,13 @@ def _print_evidence(out: Console, asked: IntentDetails, *, full: bool) -> None:
         )
 
 
-def _print_tier_advice(out: Console, asked: IntentDetails) -> None:
+def _print_tier_advice(out: Console, intent: IntentDetails) -> None:
     """Print what helps a measured context to a higher tier, by the line that decides."""
-    for evidence in asked["evidence"]:
+    for evidence in intent["evidence"]:
         deciding = next((line["check"] for line in evidence.get("lines", ()) if line["deciding"]), "")
         if deciding == "code" and "code_recognised" in evidence:
             out.print(
-                f"      {_UNRECOGNISED[evidence['code_recognised'], evidence['distributions_recognised']]}"
+                f"      {_UNRECOGNIZED_CODE_MESSAGES[evidence['code_recognised'], evidence['distributions_recognised']]}"
             )
         if not evidence.get("publishers"):
             out.print(
@@ -675,17 +699,19 @@ def _print_tier_advice(out: Console, asked: IntentDetails) -> None:
                 f"      {' or '.join(evidence['publishers'])} can mark this context as trusted by running"
                 " the following on their node:"
             )
-            out.print(f"        comity reference publish --from-intent {asked['intent']}")
+            out.print(f"        comity reference publish --from-intent {intent['intent']}")
 
 
-def _print_work_records(out: Console, request: ExplainedIntent, reasons: WhyResponse, *, full: bool) -> None:
+def _print_work_records(
+    out: Console, request: ExplainedIntent, explanation: WhyResponse, *, full: bool
+) -> None:
     """Print the work under a permit. Without `full`, print only results that were discarded or have a problem."""
     for row in request["work"]:
         last = f"...{row['last']}" if row["last"] else ""
         at = f"@{row['partition']}{last}" if row["partition"] else ""
-        is_newest = row["record"] == reasons["actuation"]
+        is_newest = row["record"] == explanation["actuation"]
         newest = " (latest)" if is_newest else ""
-        is_shown = reasons["wrong"] == row["wrong"] and (is_newest or not row["marks"])
+        is_shown = explanation["wrong"] == row["wrong"] and (is_newest or not row["marks"])
         if not full and not row["discarded"] and (is_shown or not (row["wrong"] or row["marks"])):
             continue
         if row["kind"] == "start":
@@ -699,12 +725,12 @@ def _print_work_records(out: Console, request: ExplainedIntent, reasons: WhyResp
             )
             out.print(f"  {state}: {row['asset']}{at}{record}, {format_time(row['at'])}{newest}")
             for cause in row["discarded"]:
-                print_reason(out, "  discarded because", cause, "", _OF_DISCARDS, request["intent"])
+                print_reason(out, "  discarded because", cause, "", _DISCARD_CODE_FAMILIES, request["intent"])
             # The marks of the version that the answer begins with are printed there.
             if not is_newest:
                 for mark in row["marks"]:
                     out.print(f"    tainted: {mark['message']}")
-            if row["wrong"] is not None and reasons["wrong"] != row["wrong"]:
+            if row["wrong"] is not None and explanation["wrong"] != row["wrong"]:
                 out.print(f"    {row['wrong']['message']}")
                 _print_invalidation_causes(out, row["wrong"])
 
@@ -719,7 +745,7 @@ def _print_withholding_caveat(out: Console, written: Iterable[WrittenVersion]) -
 
 
 def _print_missing_work_notes(
-    out: Console, request: ExplainedIntent, reasons: WhyResponse, *, has_failed: bool
+    out: Console, request: ExplainedIntent, explanation: WhyResponse, *, has_failed: bool
 ) -> None:
     """Say if a permit has no recorded start, or a start has no recorded result."""
     if _has_unfinished_work(request) and not is_start_blocked(request["intent"]):
@@ -729,18 +755,18 @@ def _print_missing_work_notes(
             else "  no result has been recorded yet. If the run has finished, fix the error shown in its"
             " log and rerun the step."
         )
-    decided = request["decision"]
+    decision = request["decision"]
     if (
-        decided is None
-        or decided["kind"] != "permit"
+        decision is None
+        or decision["kind"] != "permit"
         or request["work"]
         or is_start_blocked(request["intent"])
     ):
         return
-    if request["intent"]["standing"] in STANDINGS_OPEN:
+    if request["intent"]["standing"] in OPEN_STATUSES:
         return
-    if reasons["now"] >= decided["expires"]:
+    if explanation["now"] >= decision["expires"]:
         validity = "the permit has expired, so the step will request a new one the next time it runs"
     else:
-        validity = f"the permit is valid until {format_time(decided['expires'])}"
+        validity = f"the permit is valid until {format_time(decision['expires'])}"
     out.print(f"  this node has no record of the step starting; {validity}")

@@ -9,7 +9,7 @@ from enum import IntEnum, auto
 from typing import TYPE_CHECKING, Final
 
 from comity.node.cli.decisions.intent_output import (
-    MODES,
+    OUTCOME_ORDER,
     get_declared_columns,
     is_decisive_cause,
     is_start_blocked,
@@ -20,9 +20,9 @@ from comity.protocol.bodies.engine_media_types import format_withheld_columns
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.decision_inputs.value_obligations import (
     COARSER,
-    CONDITIONS,
     FIXED,
     PSEUDONYM,
+    ROW_FILTERS,
     resolve_obligation_columns,
 )
 from comity.protocol.serialization.name_escaping import unescape_column_name
@@ -39,10 +39,10 @@ if TYPE_CHECKING:
     from comity.node.client.step_schemas import OutcomeName
 
 DROPPED: Final = "dropped"
-OUTDATED: Final = "A stricter policy is now active, so rematerialize the asset."
-_REPLACED: Final = {FIXED: "masked", PSEUDONYM: "pseudonymized", COARSER: "generalized"}
-_ROW_FILTERS: Final = frozenset({*CONDITIONS, "min_count", "min_group_rows"})
-_FOLLOWED: Final = re.compile(r" \([^()]*\)\Z")
+STRICTER_POLICY_NOTE: Final = "A stricter policy is now active, so rematerialize the asset."
+_REPLACEMENT_LABELS: Final = {FIXED: "masked", PSEUDONYM: "pseudonymized", COARSER: "generalized"}
+_ROW_FILTERS: Final = frozenset({*ROW_FILTERS, "min_count", "min_group_rows"})
+_CLASS_ORIGIN_SUFFIX: Final = re.compile(r" \([^()]*\)\Z")
 """The end of a cause's sentence that names classes and their origin. The lines below the first have it."""
 
 
@@ -74,7 +74,7 @@ class AssetState(IntEnum):
     UNGOVERNED = auto()
 
 
-_UNDECIDED: Final = {
+_UNDECIDED_STATES: Final = {
     state.name.lower(): state
     for state in (
         AssetState.DEFERRED,
@@ -91,7 +91,7 @@ _UNDECIDED: Final = {
 class PermitEffect:
     """One thing that a permit does to a table. Without a column, `fate` is the end of a sentence about the table."""
 
-    fate: str
+    action: str
     column: str
     reasons: tuple[str, ...]
 
@@ -131,28 +131,32 @@ class AssetSummary:
     generation: int = 0
     copies: tuple[tuple[str, str], ...] = ()
     withheld: tuple[str, ...] = ()
-    lacking: tuple[str, ...] = ()
-    unnamed: int | None = None
+    absent_disallowed: tuple[str, ...] = ()
+    unnamed_count: int | None = None
 
 
-def merge_asset_summaries(verdicts: Iterable[AssetSummary]) -> AssetSummary:
+def merge_asset_summaries(summaries: Iterable[AssetSummary]) -> AssetSummary:
     """Join the verdicts of coalitions on the newest request. The worst state counts, and every restriction."""
-    parts = list(verdicts)
-    newest = max(parts, key=lambda verdict: (verdict.at, verdict.generation, -verdict.state))
+    parts = list(summaries)
+    newest = max(parts, key=lambda summary: (summary.at, summary.generation, -summary.state))
     # One run can ask twice, and only some coalitions may have decided on its second request.
     same = [part for part in parts if part.run == newest.run and not 0 < part.generation < newest.generation]
-    worst = min(same, key=lambda verdict: verdict.state)
+    worst = min(same, key=lambda summary: summary.state)
     # A column that one coalition's record only counts may have a name in another.
-    unnamed = min((part.unnamed for part in same if part.unnamed is not None), default=None)
-    counted = {
-        _describe_unnamed_columns(part.unnamed) for part in same if part.unnamed and part.unnamed != unnamed
+    unnamed_count = min((part.unnamed_count for part in same if part.unnamed_count is not None), default=None)
+    superseded_effects = {
+        _describe_unnamed_columns(part.unnamed_count)
+        for part in same
+        if part.unnamed_count and part.unnamed_count != unnamed_count
     }
     return replace(
         worst,
-        unnamed=unnamed,
+        unnamed_count=unnamed_count,
         withheld=tuple(name for part in same for name in part.withheld),
         reasons=tuple(reason for part in same if part.state is worst.state for reason in part.reasons),
-        effects=tuple(effect for part in same for effect in part.effects if effect.fate not in counted),
+        effects=tuple(
+            effect for part in same for effect in part.effects if effect.action not in superseded_effects
+        ),
         notes=tuple(dict.fromkeys(note for part in same for note in part.notes)),
     )
 
@@ -162,11 +166,11 @@ def iter_asset_summaries(explanation: WhyResponse) -> Iterator[AssetSummary]:
     newest: dict[tuple[str, str], AssetSummary] = {}
     for request in sorted(explanation["intents"], key=_get_recency_key):
         for asset in dict.fromkeys(row["asset"] for row in request["intent"]["assets"]):
-            verdict = _summarize_requested_asset(explanation, narrow_intent_to_asset(request, asset), asset)
-            before = newest.get((asset, verdict.step), verdict)
+            summary = _summarize_requested_asset(explanation, narrow_intent_to_asset(request, asset), asset)
+            before = newest.get((asset, summary.step), summary)
             # A second intent also names the outputs that were staged under the first.
-            is_done = (before.state, before.generation) == (AssetState.WRITTEN, verdict.generation)
-            newest[asset, verdict.step] = before if is_done else verdict
+            is_done = (before.state, before.generation) == (AssetState.WRITTEN, summary.generation)
+            newest[asset, summary.step] = before if is_done else summary
     yield from newest.values()
     for step in explanation["unasked"]:
         reasons = _format_reasons(step["causes"])
@@ -176,31 +180,35 @@ def iter_asset_summaries(explanation: WhyResponse) -> Iterator[AssetSummary]:
             )
 
 
-def summarize_asset(reasons: WhyResponse, *, of_version: bool = False) -> AssetSummary:
+def summarize_asset(explanation: WhyResponse, *, use_current_version: bool = False) -> AssetSummary:
     """Return the state of the newest request for an asset, or with `of_version` that of its current version."""
     from comity.protocol.pooling.records import is_site_response_asset
 
-    asset, wrong = reasons["name"], reasons["wrong"]
-    label = format_asset_partition(asset, reasons["partition"] or "")
-    if reasons["observed"]:
-        return AssetSummary(asset, label, AssetState.AUDITED, reasons["now"])
-    requests = select_relevant_intents(reasons)
-    behind = [row for row in requests if any(v["actuation"] == reasons["actuation"] for v in row["written"])]
-    if of_version and behind:
-        return _summarize_requested_asset(reasons, behind[0], asset)
+    asset, invalid_version = explanation["name"], explanation["wrong"]
+    label = format_asset_partition(asset, explanation["partition"] or "")
+    if explanation["observed"]:
+        return AssetSummary(asset, label, AssetState.AUDITED, explanation["now"])
+    requests = select_relevant_intents(explanation)
+    source_requests = [
+        row for row in requests if any(v["actuation"] == explanation["actuation"] for v in row["written"])
+    ]
+    if use_current_version and source_requests:
+        return _summarize_requested_asset(explanation, source_requests[0], asset)
     if requests:
-        verdict = _summarize_requested_asset(reasons, requests[0], asset)
-    elif reasons["actuation"]:
+        summary = _summarize_requested_asset(explanation, requests[0], asset)
+    elif explanation["actuation"]:
         # Its intent was pruned, or is not held here.
-        verdict = AssetSummary(asset, label, AssetState.INVALIDATED if wrong else AssetState.RECORDED)
-    else:
-        verdict = AssetSummary(
-            asset, label, AssetState.UNKNOWN if reasons["governed"] else AssetState.UNGOVERNED
+        summary = AssetSummary(
+            asset, label, AssetState.INVALIDATED if invalid_version else AssetState.RECORDED
         )
-    failures = [refusal for refusal in reasons["refused"] if not is_copy_refusal(refusal)]
-    if failures and (failures[0]["run"] != verdict.run or verdict.state > AssetState.WITHDRAWN):
+    else:
+        summary = AssetSummary(
+            asset, label, AssetState.UNKNOWN if explanation["governed"] else AssetState.UNGOVERNED
+        )
+    failures = [refusal for refusal in explanation["refused"] if not is_copy_refusal(refusal)]
+    if failures and (failures[0]["run"] != summary.run or summary.state > AssetState.WITHDRAWN):
         last = failures[0]
-        verdict = AssetSummary(
+        summary = AssetSummary(
             asset,
             label,
             AssetState.STOPPED,
@@ -208,42 +216,48 @@ def summarize_asset(reasons: WhyResponse, *, of_version: bool = False) -> AssetS
             last["run"],
             reasons=(_shorten_refusal_message(last),),
         )
-    notes = [*verdict.notes, *_list_latest_version_notes(reasons, verdict.state)]
-    if is_outdated(reasons):
-        notes.append(OUTDATED)
-    if reasons.get("unvouched"):
+    notes = [*summary.notes, *_list_latest_version_notes(explanation, summary.state)]
+    if is_outdated(explanation):
+        notes.append(STRICTER_POLICY_NOTE)
+    if explanation.get("unvouched"):
         notes.append("The asset has no valid voucher.")
-    if reasons["actuation"] and not reasons["governed"] and not any(map(_reads_governed_data, requests)):
+    if (
+        explanation["actuation"]
+        and not explanation["governed"]
+        and not any(map(_reads_governed_data, requests))
+    ):
         notes.append("No policy currently covers the asset, so new writes are not recorded.")
-    if len(failures) < len(reasons["refused"]):
-        has_copy = all(refusal.get("has_copy") for refusal in reasons["refused"] if refusal not in failures)
+    if len(failures) < len(explanation["refused"]):
+        has_copy = all(
+            refusal.get("has_copy") for refusal in explanation["refused"] if refusal not in failures
+        )
         uncopied = (
             "The response has not been sent."
             if is_site_response_asset(asset)
             else "A copy was withheld from partners."
         )
         notes.append("Partners will not receive any more copies or keys." if has_copy else uncopied)
-    return replace(verdict, notes=tuple(notes))
+    return replace(summary, notes=tuple(notes))
 
 
-def is_outdated(reasons: WhyResponse) -> bool:
-    return any(mark["kind"] == "epoch" for mark in reasons["marks"])
+def is_outdated(explanation: WhyResponse) -> bool:
+    return any(mark["kind"] == "epoch" for mark in explanation["marks"])
 
 
-def _list_latest_version_notes(reasons: WhyResponse, state: AssetState) -> list[str]:
+def _list_latest_version_notes(explanation: WhyResponse, state: AssetState) -> list[str]:
     """Return what became of the newest version, unless the state of the newest request says that."""
-    wrong, is_barred = reasons["wrong"], bool(reasons.get("barred"))
+    invalid_version, is_barred = explanation["wrong"], bool(explanation.get("barred"))
     is_earlier = (
-        bool(reasons["actuation"]) and state < AssetState.TAINTED and state is not AssetState.INVALIDATED
+        bool(explanation["actuation"]) and state < AssetState.TAINTED and state is not AssetState.INVALIDATED
     )
-    if wrong is None and is_barred:
+    if invalid_version is None and is_barred:
         return ["Steps are currently blocked from reading the latest version."]
     if not is_earlier:
         return []
-    if wrong is not None and is_barred and wrong["actuation"] == reasons["actuation"]:
+    if invalid_version is not None and is_barred and invalid_version["actuation"] == explanation["actuation"]:
         return [
             (
-                f"An earlier version (generation {wrong['generation']}) was invalidated, so steps cannot"
+                f"An earlier version (generation {invalid_version['generation']}) was invalidated, so steps cannot"
                 " read it."
             )
         ]
@@ -258,59 +272,69 @@ def _reads_governed_data(request: ExplainedIntent) -> bool:
     )
 
 
-def select_relevant_intents(reasons: WhyResponse) -> list[ExplainedIntent]:
+def select_relevant_intents(explanation: WhyResponse) -> list[ExplainedIntent]:
     """Return the intents that explain an asset, each narrowed to that asset.
 
     The newest request for a later generation comes first. The intents of the wrong and the current version follow.
     """
-    asset, wrong = reasons["name"], reasons["wrong"]
-    requests = [narrow_intent_to_asset(request, asset) for request in reasons["intents"]]
-    behind = [
+    asset, invalid_version = explanation["name"], explanation["wrong"]
+    requests = [narrow_intent_to_asset(request, asset) for request in explanation["intents"]]
+    source_requests = [
         request
-        for version in (wrong["actuation"] if wrong else "", reasons["actuation"])
+        for version in (invalid_version["actuation"] if invalid_version else "", explanation["actuation"])
         for request in requests
         if any(row["actuation"] == version for row in request["written"])
     ]
-    last = max(reasons["generation"], wrong["generation"] if wrong else 0)
-    since = max((request["intent"]["at"] for request in behind), default=0)
+    last = max(explanation["generation"], invalid_version["generation"] if invalid_version else 0)
+    since = max((request["intent"]["at"] for request in source_requests), default=0)
 
-    def is_newer_request(asked: IntentDetails) -> bool:
-        if asked["realm"] != reasons["realm"] and last:
+    def is_newer_request(intent: IntentDetails) -> bool:
+        if intent["realm"] != explanation["realm"] and last:
             return False
         # Times have whole seconds. Within one, the generation tells the order.
-        wanted = (n for row in asked["assets"] if row["asset"] == asset for n in row["generations"])
-        return asked["at"] >= since and max(wanted, default=last + 1) > last
+        generations = (n for row in intent["assets"] if row["asset"] == asset for n in row["generations"])
+        return intent["at"] >= since and max(generations, default=last + 1) > last
 
-    later = [request for request in requests if request not in behind and is_newer_request(request["intent"])]
+    later = [
+        request
+        for request in requests
+        if request not in source_requests and is_newer_request(request["intent"])
+    ]
     # A partner's request for an asset that it may not write says nothing about the asset.
-    of_writer = [request for request in later if asset.startswith(f"{request['intent']['member']}/")]
-    later = sorted(of_writer or ([] if behind else later), key=_get_recency_key)
-    return [*later[-1:], *{request["intent"]["intent"]: request for request in behind}.values()]
+    writer_requests = [request for request in later if asset.startswith(f"{request['intent']['member']}/")]
+    later = sorted(writer_requests or ([] if source_requests else later), key=_get_recency_key)
+    return [*later[-1:], *{request["intent"]["intent"]: request for request in source_requests}.values()]
 
 
 def _get_recency_key(request: ExplainedIntent) -> tuple[int, ...]:
-    asked, copies = request["intent"], request.get("column_copies", ())
-    return asked["at"], len(copies), not asked["replaced_by"], asked["standing"] == "permitted", asked["open"]
+    intent, copies = request["intent"], request.get("column_copies", ())
+    return (
+        intent["at"],
+        len(copies),
+        not intent["replaced_by"],
+        intent["standing"] == "permitted",
+        intent["open"],
+    )
 
 
 def narrow_intent_to_asset(request: ExplainedIntent, asset: str) -> ExplainedIntent:
     """Return an intent as if it had asked for one asset only: its part of the decision, and the work for it."""
-    asked, decided = request["intent"], request["decision"]
-    places = [i for i, group in enumerate(asked["body"]["classes"]) if group["asset"] == asset]
-    if decided is None or not places:
+    intent, decision = request["intent"], request["decision"]
+    indexes = [i for i, group in enumerate(intent["body"]["classes"]) if group["asset"] == asset]
+    if decision is None or not indexes:
         return request
-    outputs = [output for output in decided["outputs"] if output["asset"] == asset]
+    outputs = [output for output in decision["outputs"] if output["asset"] == asset]
     modes: list[OutcomeName] = [output["mode"] for output in outputs]
-    part = decided.copy()
-    is_refused = any(vote["classes"][i]["mode"] == "refuse" for vote in decided["votes"] for i in places)
-    is_waiting = decided["kind"] == "permit" and bool(decided["votes"]) and not is_refused
-    part["outcome"] = min(modes, key=MODES.index) if modes else "defer" if is_waiting else "refuse"
+    part = decision.copy()
+    is_refused = any(vote["classes"][i]["mode"] == "refuse" for vote in decision["votes"] for i in indexes)
+    is_waiting = decision["kind"] == "permit" and bool(decision["votes"]) and not is_refused
+    part["outcome"] = min(modes, key=OUTCOME_ORDER.index) if modes else "defer" if is_waiting else "refuse"
     part["outputs"] = outputs
-    part["kind"] = decided["kind"] if outputs else "refusal"
-    part["votes"] = [{**vote, "classes": [vote["classes"][i] for i in places]} for vote in decided["votes"]]
+    part["kind"] = decision["kind"] if outputs else "refusal"
+    part["votes"] = [{**vote, "classes": [vote["classes"][i] for i in indexes]} for vote in decision["votes"]]
     return {
         **request,
-        "intent": asked if outputs else {**asked, "standing": "refused"},
+        "intent": intent if outputs else {**intent, "standing": "refused"},
         "decision": part,
         "work": [row for row in request["work"] if row["asset"] == asset],
     }
@@ -320,13 +344,13 @@ def is_copy_refusal(refusal: BridgeRefusal) -> bool:
     return any(code.startswith("copy_") for code in refusal["codes"])
 
 
-def is_offered_extract(asked: IntentDetails, asset: str) -> bool:
+def is_offered_extract(intent: IntentDetails, asset: str) -> bool:
     """Return whether an output of an intent is the extract of an offered table."""
     from comity.protocol.pooling.records import EXTRACT_TYPE
 
     return any(
         (group["asset"], group.get("media_type")) == (asset, EXTRACT_TYPE)
-        for group in asked["body"]["classes"]
+        for group in intent["body"]["classes"]
     )
 
 
@@ -367,26 +391,26 @@ def _summarize_requested_asset(
     if it has votes and none refuses it, and otherwise refused. A permitted asset gets the first state that applies:
     that of its written version, served, failed, barred, offered, begun, lapsed, permitted.
     """
-    asked, decided = request["intent"], request["decision"]
+    intent, decision = request["intent"], request["decision"]
     version = next((row for row in request["written"] if row["asset"] == asset), None)
-    label = _format_asset_label(explanation, asked, asset, version)
-    verdict = AssetSummary(asset, label, AssetState.REFUSED, asked["at"], asked["run"], asked["step"])
-    wanted = (
-        number for row in asked["assets"] if row["asset"] == asset for number in row.get("generations", ())
+    label = _format_asset_label(explanation, intent, asset, version)
+    summary = AssetSummary(asset, label, AssetState.REFUSED, intent["at"], intent["run"], intent["step"])
+    generations = (
+        number for row in intent["assets"] if row["asset"] == asset for number in row.get("generations", ())
     )
     copies = (copy for copy in request.get("column_copies", ()) if copy["asset"] == asset)
     sentences = tuple(
         (name, f"{copy['message']}.") for copy in copies for name in (copy["column"], copy["source"])
     )
-    verdict = replace(verdict, generation=max(wanted, default=0), copies=sentences)
-    if version is None and asked["standing"] in _UNDECIDED:
-        causes = [_format_reason(cause) for cause in asked["causes"] if cause["mode"] != "restrict"]
-        reasons = [*(f"it needs {_format_reason(need)}" for need in asked["needs"]), *causes]
-        return replace(verdict, state=_UNDECIDED[asked["standing"]], reasons=tuple(reasons))
-    if decided is None or not decided["outputs"]:
-        groups = [group for vote in decided["votes"] for group in vote["classes"]] if decided else []
+    summary = replace(summary, generation=max(generations, default=0), copies=sentences)
+    if version is None and intent["standing"] in _UNDECIDED_STATES:
+        causes = [_format_reason(cause) for cause in intent["causes"] if cause["mode"] != "restrict"]
+        reasons = [*(f"it needs {_format_reason(need)}" for need in intent["needs"]), *causes]
+        return replace(summary, state=_UNDECIDED_STATES[intent["standing"]], reasons=tuple(reasons))
+    if decision is None or not decision["outputs"]:
+        groups = [group for vote in decision["votes"] for group in vote["classes"]] if decision else []
         decisive = [row for group in groups for row in group["causes"] if is_decisive_cause(group, row)]
-        ranked = _format_reasons(sorted(decisive or asked["causes"], key=lambda cause: not cause["rule"]))
+        ranked = _format_reasons(sorted(decisive or intent["causes"], key=lambda cause: not cause["rule"]))
         # A decision on several assets can leave one of them out, because that one still waits.
         is_waiting = bool(groups) and all(group["mode"] != "refuse" for group in groups)
         reviews = (need for group in groups for need in group["needs"] if need["code"] == "code_review")
@@ -395,65 +419,73 @@ def _summarize_requested_asset(
             *ranked,
         ]
         return replace(
-            verdict, state=AssetState.DEFERRED if is_waiting else AssetState.REFUSED, reasons=tuple(reasons)
+            summary, state=AssetState.DEFERRED if is_waiting else AssetState.REFUSED, reasons=tuple(reasons)
         )
     partition = version["partition"] if version else explanation["partition"]
-    output = next((row for row in decided["outputs"] if row["partition"] == partition), decided["outputs"][0])
+    output = next(
+        (row for row in decision["outputs"] if row["partition"] == partition), decision["outputs"][0]
+    )
     effects = tuple(_iter_permit_effects(request, output, version, explanation["column"]))
-    if not effects and decided["outcome"] == "restrict":
+    if not effects and decision["outcome"] == "restrict":
         effects = (PermitEffect("with restrictions", "", _format_reasons(list_vote_causes(request))),)
-    verdict = replace(
-        verdict,
+    summary = replace(
+        summary,
         effects=effects,
-        declared=tuple(get_declared_columns(asked, output)),
+        declared=tuple(get_declared_columns(intent, output)),
         is_listed=output.get("is_listed", False),
         columns=tuple(version["columns"] if version else ()),
         withheld=tuple(version["columns_withheld"] if version else ()),
-        lacking=tuple(version.get("columns_not_allowed", ()) if version else ()),
-        unnamed=version.get("columns_unnamed") if version else None,
+        absent_disallowed=tuple(version.get("columns_not_allowed", ()) if version else ()),
+        unnamed_count=version.get("columns_unnamed") if version else None,
         is_checked=version is not None and version.get("enforcement") == "checked",
     )
     if version is not None:
-        return _apply_written_state(verdict, version)
+        return _apply_written_state(summary, version)
     if any(map(is_served_extract, request["work"])):
-        return replace(verdict, state=AssetState.SERVED)
+        return replace(summary, state=AssetState.SERVED)
     if failures := list_failure_messages(request, explanation["refused"]):
-        return replace(verdict, state=AssetState.FAILED, reasons=tuple(failures[:1]))
-    if is_start_blocked(asked):
-        return replace(verdict, state=AssetState.BARRED)
-    if is_offered_extract(asked, asset):
-        return replace(verdict, state=AssetState.OFFERED)
-    unused = AssetState.LAPSED if explanation["now"] >= decided["expires"] else AssetState.PERMITTED
-    return replace(verdict, state=AssetState.BEGUN if request["work"] else unused)
+        return replace(summary, state=AssetState.FAILED, reasons=tuple(failures[:1]))
+    if is_start_blocked(intent):
+        return replace(summary, state=AssetState.BARRED)
+    if is_offered_extract(intent, asset):
+        return replace(summary, state=AssetState.OFFERED)
+    unused = AssetState.LAPSED if explanation["now"] >= decision["expires"] else AssetState.PERMITTED
+    return replace(summary, state=AssetState.BEGUN if request["work"] else unused)
 
 
-def _apply_written_state(verdict: AssetSummary, version: WrittenVersion) -> AssetSummary:
-    wrong = version["wrong"]
-    if wrong is None:
-        return replace(verdict, state=AssetState.WRITTEN)
-    if wrong["state"] == "marked":
+def _apply_written_state(summary: AssetSummary, version: WrittenVersion) -> AssetSummary:
+    invalid_version = version["wrong"]
+    if invalid_version is None:
+        return replace(summary, state=AssetState.WRITTEN)
+    if invalid_version["state"] == "marked":
         return replace(
-            verdict, state=AssetState.TAINTED, notes=("It is tainted because an input was invalidated.",)
+            summary, state=AssetState.TAINTED, notes=("It is tainted because an input was invalidated.",)
         )
-    notes = (f"Generation {wrong['stands']['generation']} is used instead.",) if wrong["stands"] else ()
+    notes = (
+        (f"Generation {invalid_version['stands']['generation']} is used instead.",)
+        if invalid_version["stands"]
+        else ()
+    )
     return replace(
-        verdict, state=AssetState.INVALIDATED, reasons=_format_reasons(wrong["causes"]), notes=notes
+        summary, state=AssetState.INVALIDATED, reasons=_format_reasons(invalid_version["causes"]), notes=notes
     )
 
 
 def _format_asset_label(
-    reasons: WhyResponse, asked: IntentDetails, asset: str, version: WrittenVersion | None
+    explanation: WhyResponse, intent: IntentDetails, asset: str, version: WrittenVersion | None
 ) -> str:
     """Name an asset with its partition, and with the environment unless that is the usual one."""
-    rows = [row for row in asked["assets"] if row["asset"] == asset]
+    rows = [row for row in intent["assets"] if row["asset"] == asset]
     count = sum(row["items"] for row in rows)
     only = rows[0]["partitions"][0] if count == 1 and rows[0]["partitions"] else ""
-    label = format_asset_partition(asset, version["partition"] if version else reasons["partition"] or only)
-    beside = [] if asked["realm"] == reasons["realm"] else [f"in the environment {asked['realm']}"]
-    if count > 1 and reasons["what"] != "asset":
+    label = format_asset_partition(
+        asset, version["partition"] if version else explanation["partition"] or only
+    )
+    qualifiers = [] if intent["realm"] == explanation["realm"] else [f"in the environment {intent['realm']}"]
+    if count > 1 and explanation["what"] != "asset":
         done = f"latest of {version['partitions']} written, out of " if version else ""
-        beside.append(f"{done}{count} requested partitions")
-    return f"{label} ({', '.join(beside)})" if beside else label
+        qualifiers.append(f"{done}{count} requested partitions")
+    return f"{label} ({', '.join(qualifiers)})" if qualifiers else label
 
 
 def list_vote_causes(request: ExplainedIntent) -> list[VoteCause]:
@@ -470,31 +502,35 @@ def _iter_drop_effects(
 ) -> Iterator[PermitEffect]:
     """Yield the columns and classes that a permit takes from an output."""
     causes = list_vote_causes(request)
-    declared, kept = get_declared_columns(request["intent"], output), frozenset(output["columns"])
-    dropped = [name for name in declared if name not in kept]
+    declared, permitted = get_declared_columns(request["intent"], output), frozenset(output["columns"])
+    dropped = [name for name in declared if name not in permitted]
     if version is not None:
-        lacking = version.get("columns_not_allowed", [])
+        absent_disallowed = version.get("columns_not_allowed", [])
         # A column that the step did not return is named only if somebody asks for it.
-        shown = filter_listed_columns(lacking, [column]) if "columns_unnamed" in version else lacking
+        shown = (
+            filter_listed_columns(absent_disallowed, [column])
+            if "columns_unnamed" in version
+            else absent_disallowed
+        )
         dropped = [*version["columns_withheld"], *shown]
     if request["classes_withheld"]:
         yield PermitEffect(
             DROPPED, column, _format_reasons(filter_causes_by_class(causes, request["classes_withheld"]))
         )
     # If an output declares no columns, the causes name the classes whose columns are dropped.
-    followed = causes if not declared and not output["all_columns"] else []
+    class_causes = causes if not declared and not output["all_columns"] else []
     classes = sorted(
-        {name for cause in followed for name in split_cause_parameter(cause, "column_classes") if name}
+        {name for cause in class_causes for name in split_cause_parameter(cause, "column_classes") if name}
     )
     lists = [cause for cause in causes if cause["code"] == "columns_listed"]
     for name in dropped:
         if declared or output.get("is_listed"):
-            naming = [row for row in causes if name in split_cause_parameter(row, "columns")]
-            yield PermitEffect(DROPPED, name, _format_reasons(naming or lists))
+            mentioning_column = [row for row in causes if name in split_cause_parameter(row, "columns")]
+            yield PermitEffect(DROPPED, name, _format_reasons(mentioning_column or lists))
         elif not request["classes_withheld"]:
             yield PermitEffect(DROPPED, name, _format_reasons(filter_causes_by_class(causes, classes)))
-    if version is not None and (unnamed := version.get("columns_unnamed")):
-        yield PermitEffect(_describe_unnamed_columns(unnamed), "", _format_reasons(lists))
+    if version is not None and (unnamed_count := version.get("columns_unnamed")):
+        yield PermitEffect(_describe_unnamed_columns(unnamed_count), "", _format_reasons(lists))
     if not dropped:
         for name in classes:
             yield PermitEffect(
@@ -512,24 +548,24 @@ def _iter_permit_effects(
     yield from drops
     dropped = [effect.column for effect in drops]
     stored = version["columns"] if version else []
-    has = {name.casefold() for name in stored}
+    stored_names = {name.casefold() for name in stored}
     for obligation in output["obligations"]:
         if obligation["code"] in _ROW_FILTERS:
             yield PermitEffect("with a row filter", "", _list_obligation_reasons(request, causes, obligation))
-        if obligation["code"] not in _REPLACED:
+        if obligation["code"] not in _REPLACEMENT_LABELS:
             continue
         names = resolve_obligation_columns(obligation["parameters"], stored or ([column] if column else []))
-        if not names and (wanted := obligation["parameters"].get("class")):
+        if not names and (column_class := obligation["parameters"].get("class")):
             how = (
-                f"with no column in the class {wanted} to mask"
+                f"with no column in the class {column_class} to mask"
                 if stored
-                else f"with the columns in the class {wanted} {_REPLACED[obligation['code']]}"
+                else f"with the columns in the class {column_class} {_REPLACEMENT_LABELS[obligation['code']]}"
             )
             yield PermitEffect(how, "", _list_obligation_reasons(request, causes, obligation))
         for name in names:
             reasons = _list_obligation_reasons(request, causes, obligation, name)
-            if not has or name.casefold() in has:
-                yield PermitEffect(_REPLACED[obligation["code"]], name, reasons)
+            if not stored_names or name.casefold() in stored_names:
+                yield PermitEffect(_REPLACEMENT_LABELS[obligation["code"]], name, reasons)
             elif name not in (*dropped, *(copy["source"] for copy in request.get("column_copies", ()))):
                 yield PermitEffect(f"with no column named {quote_if_needed(name)} to mask", "", reasons)
 
@@ -538,26 +574,30 @@ def _list_obligation_reasons(
     request: ExplainedIntent, causes: Sequence[VoteCause], obligation: ReasonEntry, column: str = ""
 ) -> tuple[str, ...]:
     """Return the reasons of the rules that ask for an obligation. A rule names the column, or else a class."""
-    asking = [rule for rule in request["rule_obligations"] if rule["code"] == obligation["code"]]
-    if wanted := obligation["parameters"].get("class"):
-        asking = [rule for rule in asking if rule["parameters"].get("class") == wanted]
+    requiring_rules = [rule for rule in request["rule_obligations"] if rule["code"] == obligation["code"]]
+    if column_class := obligation["parameters"].get("class"):
+        requiring_rules = [
+            rule for rule in requiring_rules if rule["parameters"].get("class") == column_class
+        ]
     sources = [copy["source"] for copy in request.get("column_copies", ()) if copy["column"] == column]
-    naming = [
+    mentioning_column = [
         rule
-        for rule in asking
+        for rule in requiring_rules
         if {column, *sources}.intersection(resolve_obligation_columns(rule["parameters"]))
     ]
-    by_class = [rule for rule in asking if "class" in rule["parameters"]]
+    by_class = [rule for rule in requiring_rules if "class" in rule["parameters"]]
     if len(by_class) > 1 and request["column_classes"]:
         classes = {origin["data_class"] for origin in request["column_classes"]}
         by_class = [rule for rule in by_class if rule["parameters"]["class"] in classes]
-    rules = {rule["rule"] for rule in ((naming or by_class) if column else asking)}
+    rules = {rule["rule"] for rule in ((mentioning_column or by_class) if column else requiring_rules)}
     return _format_reasons(cause for cause in causes if cause["rule"] in rules)
 
 
 def filter_causes_by_class(causes: Iterable[VoteCause], classes: Iterable[str]) -> list[VoteCause]:
-    wanted = set(classes)
-    return [cause for cause in causes if wanted.intersection(split_cause_parameter(cause, "column_classes"))]
+    class_names = set(classes)
+    return [
+        cause for cause in causes if class_names.intersection(split_cause_parameter(cause, "column_classes"))
+    ]
 
 
 def split_cause_parameter(cause: VoteCause, parameter: str) -> list[str]:
@@ -571,7 +611,9 @@ def _format_reasons(causes: Iterable[ReasonEntry]) -> tuple[str, ...]:
 def _format_reason(cause: ReasonEntry) -> str:
     """Return a cause or a need with its rule, and without its parameters."""
     message = (
-        _FOLLOWED.sub("", cause["message"]) if "column_classes" in cause["parameters"] else cause["message"]
+        _CLASS_ORIGIN_SUFFIX.sub("", cause["message"])
+        if "column_classes" in cause["parameters"]
+        else cause["message"]
     )
     return format_reason(
         {**cause, "message": message, "parameters": {} if cause["rule"] else cause["parameters"]}

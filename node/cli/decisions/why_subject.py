@@ -21,12 +21,12 @@ from comity.protocol.serialization.name_escaping import parse_asset_partition
 
 INPUTS_SHOWN_MAX: Final = 10
 
-_STATES: Final = {
+_STATE_PHRASES: Final = {
     "replaced": "was replaced",
     "rolled_back": "was invalidated and rolled back",
     "quarantined": "was invalidated and quarantined",
 }
-_PROBLEMS: Final = {
+_PROBLEM_PHRASES: Final = {
     "missing": "its index is missing or unreadable",
     "changed": "its index has been modified",
     "key_missing": "the secret used to build its index is missing from the node directory",
@@ -44,13 +44,13 @@ def show_subject_decisions(at: CommonOptions, subject: str, what: str) -> None:
         raise ConfigError(
             "--subject is empty. Pass the value that identifies the person in the asset's subject column."
         )
-    hand = at.load_signing_context()
+    signing = at.load_signing_context()
     asset, partition = parse_asset_partition(what)
     report: SubjectReport = {"searched": 0, "decisions": [], "unchecked": []}
-    for version in iter_indexed_versions(hand.create_reader_client(), asset):
+    for version in iter_indexed_versions(signing.create_reader_client(), asset):
         if partition not in (None, version["partition"]):
             continue
-        match = search_subject_index(hand.home, bytes.fromhex(version["index"]), text)
+        match = search_subject_index(signing.home, bytes.fromhex(version["index"]), text)
         if isinstance(match, str):
             report["unchecked"].append({**version, "problem": match})
             continue
@@ -61,11 +61,11 @@ def show_subject_decisions(at: CommonOptions, subject: str, what: str) -> None:
     if what and not report["searched"] and not report["unchecked"]:
         indexed = {
             format_asset_partition(row["asset"], row["partition"])
-            for row in iter_indexed_versions(hand.create_reader_client())
+            for row in iter_indexed_versions(signing.create_reader_client())
         }
-        near = ", ".join(difflib.get_close_matches(what, indexed, 5, 0)) or "none"
+        suggestions = ", ".join(difflib.get_close_matches(what, indexed, 5, 0)) or "none"
         raise ConfigError(
-            f"No version of {what!r:.120} has a subject index. Similar assets that have one: {near}."
+            f"No version of {what!r:.120} has a subject index. Similar assets that have one: {suggestions}."
         )
     print_output(report, at.as_json, lambda out: _print_subject_report(out, report))
     if report["unchecked"]:
@@ -81,9 +81,10 @@ def _print_subject_report(out: Console, report: SubjectReport) -> None:
         return
     for decision in report["decisions"]:
         _print_subject_decision(out, decision)
-    for left in report["unchecked"]:
+    for skipped in report["unchecked"]:
         out.print(
-            f"Skipped {_format_version(left)} from {format_time(left['at'])}, because {_PROBLEMS[left['problem']]}."
+            f"Skipped {_format_version(skipped)} from {format_time(skipped['at'])},"
+            f" because {_PROBLEM_PHRASES[skipped['problem']]}."
         )
     searched = format_count(report["searched"], "version")
     out.print(
@@ -109,12 +110,12 @@ def _print_subject_decision(out: Console, decision: SubjectDecision) -> None:
         out.print(f"  decision  in the current table: {rows}")
     else:
         out.print(
-            f"  decision  this version {_STATES[decision['state']]}. If your store still has it, see {rows}"
+            f"  decision  this version {_STATE_PHRASES[decision['state']]}. If your store still has it, see {rows}"
         )
 
 
 def _format_version(version: DecisionInput) -> str:
     if not version["asset"]:
         return f"a version that this node has no record of ({shorten_id(version['actuation'])})"
-    slot = format_asset_partition(version["asset"], version["partition"])
-    return f"{slot}, generation {version['generation']} ({shorten_id(version['actuation'])})"
+    asset_label = format_asset_partition(version["asset"], version["partition"])
+    return f"{asset_label}, generation {version['generation']} ({shorten_id(version['actuation'])})"

@@ -29,36 +29,38 @@ from comity.protocol.serialization.body_decoding import decode_body
 
 def renew_certificates(at: SigningOptions, days: int) -> None:
     """Certify the node again in each coalition in which its certificate ends within 30 days."""
-    hand = at.load_signing_context()
-    if at.coalition or not hand.home.has_multiple_coalitions:
-        hand.read_coalition_file()
-    by_home = list_all_coalitions(hand.home)
-    meant = [by_home[hand.home]] if at.coalition else filter_active_coalitions(list(by_home.values()))
-    author = hand.load_organization_identity(at.organization_key, None)
+    signing = at.load_signing_context()
+    if at.coalition or not signing.home.has_multiple_coalitions:
+        signing.read_coalition_file()
+    by_home = list_all_coalitions(signing.home)
+    selected = [by_home[signing.home]] if at.coalition else filter_active_coalitions(list(by_home.values()))
+    identity = signing.load_organization_identity(at.organization_key, None)
     rows: list[dict[str, Any]] = []
     signed: list[tuple[SigningContext, CoalitionFile, dict[str, Any]]] = []
-    for home, belonging in by_home.items():
-        if belonging in meant:
-            row: dict[str, Any] = {"name": belonging.name, "coalition": belonging.coalition}
+    for home, membership in by_home.items():
+        if membership in selected:
+            row: dict[str, Any] = {"name": membership.name, "coalition": membership.coalition}
             row |= {"renewed": False, "until": 0, "problem": ""}
             rows.append(row)
-            there = replace(hand, home=home, asks=belonging.coalition)
+            coalition_signing = replace(signing, home=home, asks=membership.coalition)
             with _capture_coalition_error(row):
-                signed.append((there, _sign_renewed_certificate(there, author, days), row))
+                signed.append(
+                    (coalition_signing, _sign_renewed_certificate(coalition_signing, identity, days), row)
+                )
     # Nothing is written before the last signature: the key may be in a device that fails.
-    for there, file, row in signed:
+    for coalition_signing, file, row in signed:
         with _capture_coalition_error(row):
-            row.update(_install_certificate(there, file))
+            row.update(_install_certificate(coalition_signing, file))
 
     def print_results(out: Console) -> None:
         for row in rows:
-            done = (
+            action = (
                 "Renewed the node's certificate" if row["renewed"] else "Kept the node's current certificate"
             )
             if row["problem"]:
                 out.print(f"{row['name']}: Could not renew the certificate: {row['problem']}")
             else:
-                out.print(f"{row['name']}: {done}, valid until {format_time(row['until'])}.")
+                out.print(f"{row['name']}: {action}, valid until {format_time(row['until'])}.")
 
     print_output({"certificates": rows}, at.as_json, print_results)
     if any(row["problem"] for row in rows):
@@ -76,23 +78,23 @@ def _capture_coalition_error(row: dict[str, Any]) -> Generator[None]:
         row["problem"] = str(exc)
 
 
-def _sign_renewed_certificate(hand: SigningContext, author: SigningIdentity, days: int) -> CoalitionFile:
-    held = hand.read_coalition_file()
-    verify_coalition_file(held)
-    if held.draft is not None:
+def _sign_renewed_certificate(signing: SigningContext, identity: SigningIdentity, days: int) -> CoalitionFile:
+    current = signing.read_coalition_file()
+    verify_coalition_file(current)
+    if current.draft is not None:
         raise ConfigError(
-            f"{hand.home.coalition} contains a draft. Pass the file as an argument so that you can review"
+            f"{signing.home.coalition} contains a draft. Pass the file as an argument so that you can review"
             " the draft before signing it."
         )
-    return sign_draft(held, author, read_card(hand.home.card), now(), days=days)
+    return sign_draft(current, identity, read_card(signing.home.card), now(), days=days)
 
 
-def _install_certificate(hand: SigningContext, signed: CoalitionFile) -> dict[str, Any]:
-    held, card = hand.read_coalition_file(), read_card(hand.home.card)
-    if signed.records != held.records:
+def _install_certificate(signing: SigningContext, signed: CoalitionFile) -> dict[str, Any]:
+    current, card = signing.read_coalition_file(), read_card(signing.home.card)
+    if signed.records != current.records:
         verify_coalition_file(signed)
-        write_coalition_file(hand.home.coalition, signed)
-        join_coalition(hand, hand.home.coalition, None)
+        write_coalition_file(signing.home.coalition, signed)
+        join_coalition(signing, signing.home.coalition, None)
     certificate = find_node_certificate(signed.records, card.node, card.node_key)
     until = decode_body(certificate, NodeCertificate).not_after if certificate is not None else 0
-    return {"renewed": signed.records != held.records, "until": until}
+    return {"renewed": signed.records != current.records, "until": until}

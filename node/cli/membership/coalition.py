@@ -136,32 +136,32 @@ def new(
     from comity.node.signing.context import now
 
     require_unused_path(out, force=force)
-    hand = at.load_signing_context()
+    signing = at.load_signing_context()
     cards = [read_card(path) for path in card]
     require_distinct_members(cards)
     sources = read_policies(policy or ())
     classes = read_taxonomy(taxonomy)
     members = [founder.member for founder in cards]
     require_members("--publisher", publisher or (), members)
-    author = hand.load_organization_identity(at.organization_key, None)
+    identity = signing.load_organization_identity(at.organization_key, None)
     file = draft_genesis(
-        name, cards, classes, sources, author, now(), publishers=publisher or (), quorum=quorum
+        name, cards, classes, sources, identity, now(), publishers=publisher or (), quorum=quorum
     )
     warnings = [
         *check_card_addresses(cards),
         *(
             build_file_warning(str(out), "assets_shared", sentence, "")
-            for sentence in describe_newly_shared_assets(hand, file)
+            for sentence in describe_newly_shared_assets(signing, file)
         ),
         *check_policy_names(
             policy or (), taxonomy, [founder.to_member_entry().to_member() for founder in cards]
         ),
         *lint_policies(sources, classes, file.draft),
     ]
-    file = sign_draft(file, author, read_card(hand.home.card), now())
+    file = sign_draft(file, identity, read_card(signing.home.card), now())
     value = summarize_coalition_status(file) | {"file": str(out), "warnings": warnings}
     write_coalition_file(out, file, replace=force)
-    print_output(value, at.as_json, lambda console: print_draft_summary(console, hand, value))
+    print_output(value, at.as_json, lambda console: print_draft_summary(console, signing, value))
 
 
 @register_command(
@@ -238,7 +238,7 @@ def sign(
     "comity coalition show coalition.toml",
     "comity coalition show coalition.toml --full",
     "comity coalition show --json",
-    in_each=True,
+    per_coalition=True,
 )
 def show_file(
     at: CommonOptions,
@@ -258,17 +258,17 @@ def show_file(
     )
     from comity.node.coalition.name_warnings import check_epoch_policies, lint_epoch_rules
 
-    hand = at.load_signing_context()
+    signing = at.load_signing_context()
     if file is not None:
-        require_proposal_file(hand, file)
-    content = read_coalition_file(file) if file is not None else hand.read_coalition_file()
-    with prefix_errors_with_path(file or hand.home.coalition):
-        standing = summarize_coalition_status(content)
+        require_proposal_file(signing, file)
+    content = read_coalition_file(file) if file is not None else signing.read_coalition_file()
+    with prefix_errors_with_path(file or signing.home.coalition):
+        status = summarize_coalition_status(content)
         newest = content.latest_epoch_or_draft
         governance = summarize_epoch(content, newest) if newest is not None else None
         changes = list_draft_changes(content)
-        warnings, doubts = check_epoch_policies(content), lint_epoch_rules(content)
-    value = standing | {"governance": governance, "changes": changes, "warnings": warnings + doubts}
+        warnings, policy_warnings = check_epoch_policies(content), lint_epoch_rules(content)
+    value = status | {"governance": governance, "changes": changes, "warnings": warnings + policy_warnings}
 
     def print_coalition(console: Console) -> None:
         print_coalition_status(console, value)
@@ -277,7 +277,7 @@ def show_file(
             console.print("")
             print_epoch_rules(console, governance, full=full)
             print_coalition_warnings(console, warnings)
-            print_coalition_warnings(console, doubts, RULE_WARNINGS_MAX)
+            print_coalition_warnings(console, policy_warnings, RULE_WARNINGS_MAX)
         if content.draft is not None and content.epochs:
             console.print("")
             print_draft_changes(console, changes, len(content.epochs) - 1)
@@ -351,18 +351,20 @@ def _join_from_file(at: CommonOptions, file: Path, fingerprint: str | None) -> N
     from comity.node.coalition.epoch_view import summarize_coalition_status
     from comity.node.maintenance.joining import join_coalition
 
-    hand = at.load_signing_context()
+    signing = at.load_signing_context()
     with prefix_errors_with_path(file):
-        joined = join_coalition(hand, file, fingerprint)
-    hand = hand.with_coalition(joined.file.coalition)
-    get_running_command().home = hand.home
-    left = joined.left
+        joined = join_coalition(signing, file, fingerprint)
+    signing = signing.with_coalition(joined.file.coalition)
+    get_running_command().home = signing.home
+    unjoined = joined.unsigned_epoch
     value = summarize_coalition_status(joined.file) | {
-        "home": str(hand.home.path),
-        "roots": str(hand.home.roots),
+        "home": str(signing.home.path),
+        "roots": str(signing.home.roots),
         "changed": joined.changed,
-        "not_joined": {"epoch": left.epoch, "unsigned": list(left.members)} if left is not None else None,
-        "node_told": joined.told,
+        "not_joined": {"epoch": unjoined.epoch, "unsigned": list(unjoined.members)}
+        if unjoined is not None
+        else None,
+        "node_told": joined.is_sent_to_node,
         "node_problem": joined.problem,
     }
 
@@ -371,47 +373,47 @@ def _join_from_file(at: CommonOptions, file: Path, fingerprint: str | None) -> N
         if joined.changed:
             warn_if_draft_is_old(console, joined.file.epochs[-1])
             console.print(
-                f"Wrote {hand.home.coalition} and {hand.home.roots}. Roots files for earlier epochs are in"
+                f"Wrote {signing.home.coalition} and {signing.home.roots}. Roots files for earlier epochs are in"
                 " the roots/ directory next to them."
             )
         else:
             console.print(
-                f"Nothing changed. The node in {hand.home.path} is already on epoch {value['epoch']}."
+                f"Nothing changed. The node in {signing.home.path} is already on epoch {value['epoch']}."
             )
-            if left is None:
+            if unjoined is None:
                 console.print(
                     f"{file} does not contain a newer epoch. If you have edited the rules, create a draft"
                     " with your changes first:"
                 )
                 console.print(f"  comity policy publish POLICY --out {quote_for_shell(file)} --force")
-        if joined.told:
+        if joined.is_sent_to_node:
             console.print(f"The running node is now on epoch {value['epoch']}.")
         elif joined.problem:
             console.print(
                 f"Restart the node, because it could not apply the change while running: {joined.problem}"
             )
         else:
-            console.print("Next, start the node:", f"  comity node start --home {hand.home.quoted_path}")
+            console.print("Next, start the node:", f"  comity node start --home {signing.home.quoted_path}")
             console.print(
                 "Then, in another terminal, wait for it to connect to all members:",
-                f"  comity node status --home {hand.home.quoted_path} --until all",
+                f"  comity node status --home {signing.home.quoted_path} --until all",
             )
-        if joined.is_further:
-            _print_additional_coalition_hints(console, hand, joined.file)
-        if left is not None:
-            console.print(f"Joined only up to epoch {value['epoch']}: {left}.")
-            console.print(left.todo)
+        if joined.is_additional:
+            _print_additional_coalition_hints(console, signing, joined.file)
+        if unjoined is not None:
+            console.print(f"Joined only up to epoch {value['epoch']}: {unjoined}.")
+            console.print(unjoined.next_steps)
 
     print_output(value, at.as_json, print_result)
 
 
-def _print_additional_coalition_hints(out: Console, hand: SigningContext, file: CoalitionFile) -> None:
+def _print_additional_coalition_hints(out: Console, signing: SigningContext, file: CoalitionFile) -> None:
     from comity.node.client.coalition_choice import get_coalition_label
     from comity.node.coalition.epoch_view import get_epoch_taxonomy
     from comity.node.coalition.memberships import list_memberships
 
-    joined = {entry.home: entry.belonging for entry in list_memberships(hand.home)}
-    name = quote_for_shell(get_coalition_label(joined[hand.home], list(joined.values())))
+    joined = {entry.home: entry.summary for entry in list_memberships(signing.home)}
+    name = quote_for_shell(get_coalition_label(joined[signing.home], list(joined.values())))
     taxonomy = get_epoch_taxonomy(file, file.epochs[-1])
     classes = " or ".join(entry.name for entry in taxonomy.classes[:4]) if taxonomy is not None else "CLASS"
     out.print(
@@ -517,12 +519,12 @@ def roots(
     from comity.attestation.bundles.roots import compute_roots_fingerprint, format_roots
     from comity.node.coalition.coalition_file import read_coalition_file
     from comity.node.coalition.file_verification import verify_coalition_file
-    from comity.node.node_dir.private_files import PUBLIC, write_file
+    from comity.node.node_dir.private_files import WORLD_READABLE, write_file
 
     require_unused_path(out, force=force)
-    hand = at.load_signing_context()
-    content = read_coalition_file(file) if file is not None else hand.read_coalition_file()
-    with prefix_errors_with_path(file or hand.home.coalition):
+    signing = at.load_signing_context()
+    content = read_coalition_file(file) if file is not None else signing.read_coalition_file()
+    with prefix_errors_with_path(file or signing.home.coalition):
         verify_coalition_file(content)
         pinned = content.build_roots(epoch)
     text = format_roots(pinned)
@@ -538,7 +540,7 @@ def roots(
     if out is None:
         show_lines(value, at.as_json, *text.splitlines())
     else:
-        write_file(out, text.encode(), mode=PUBLIC, replace=force)
+        write_file(out, text.encode(), mode=WORLD_READABLE, replace=force)
         show_lines(value, at.as_json, f"Wrote {out} (fingerprint {value['fingerprint']})")
 
 
@@ -551,25 +553,25 @@ def list_coalitions(at: CommonOptions) -> None:
     """
     from comity.node.coalition.memberships import list_all_coalitions, list_memberships
 
-    hand = at.load_signing_context()
-    hand.require_node_directory()
+    signing = at.load_signing_context()
+    signing.require_node_directory()
     rows: list[dict[str, Any]] = [
         {
-            "name": entry.belonging.name,
-            "coalition": entry.belonging.coalition,
-            "part": entry.belonging.part,
+            "name": entry.summary.name,
+            "coalition": entry.summary.coalition,
+            "part": entry.summary.part,
             "epoch": len(entry.file.epochs) - 1,
             "members": list(entry.file.current_members),
             "file": str(entry.home.coalition),
             "roots": str(entry.home.roots),
         }
-        for entry in sorted(list_memberships(hand.home), key=lambda membership: membership.belonging.name)
+        for entry in sorted(list_memberships(signing.home), key=lambda membership: membership.summary.name)
     ]
     listed = {row["coalition"] for row in rows}
     rows += [
         {"name": e.name, "coalition": e.coalition, "part": e.part, "epoch": -1, "members": []}
         | {"file": str(home.coalition), "roots": str(home.roots)}
-        for home, e in list_all_coalitions(hand.home).items()
+        for home, e in list_all_coalitions(signing.home).items()
         if e.coalition not in listed
     ]
     show_rows(

@@ -34,12 +34,12 @@ app = create_command_group()
 
 def _write_next_epoch_draft(
     at: SigningOptions,
-    hand: SigningContext,
+    signing: SigningContext,
     out: Path,
-    draft: Callable[[CoalitionFile, SigningIdentity, int], CoalitionFile],
+    build_draft: Callable[[CoalitionFile, SigningIdentity, int], CoalitionFile],
     *,
     force: bool,
-    signs: bool = True,
+    should_sign: bool = True,
 ) -> dict[str, Any]:
     """Draft the next epoch, say its consequences, sign it, and write it. Return the values that the command prints.
 
@@ -56,17 +56,17 @@ def _write_next_epoch_draft(
     from comity.node.coalition.signed_successors import record_new_draft
     from comity.node.signing.context import now
 
-    held = hand.read_coalition_file()
-    author = hand.load_organization_identity(at.organization_key, held.coalition)
-    file = draft(held, author, now())
-    changes, effects = list_draft_changes(file), describe_draft_consequences(hand, file)
+    current = signing.read_coalition_file()
+    identity = signing.load_organization_identity(at.organization_key, current.coalition)
+    file = build_draft(current, identity, now())
+    changes, effects = list_draft_changes(file), describe_draft_consequences(signing, file)
     if effects and not at.as_json:
         Console().print(*effects)
-    warnings = check_epoch_policies(file) if signs else []
+    warnings = check_epoch_policies(file) if should_sign else []
     drafted = file
-    if signs:
-        file = sign_draft(file, author, read_card(hand.home.card), now())
-    warnings += record_new_draft(hand.home, author.member, drafted, out)
+    if should_sign:
+        file = sign_draft(file, identity, read_card(signing.home.card), now())
+    warnings += record_new_draft(signing.home, identity.member, drafted, out)
     value = summarize_coalition_status(file) | {
         "file": str(out),
         "changes": changes,
@@ -112,22 +112,22 @@ def admit(
     A new member can access all of the coalition's records, including those from before it joined. Do not
     admit partners to your organization's single-member coalition.
     """
-    from comity.node.cli.membership.draft_consequences import ALL_RECORDS
+    from comity.node.cli.membership.draft_consequences import ALL_RECORDS_WARNING
     from comity.node.coalition.cards import check_card_addresses, read_card, require_distinct_members
     from comity.node.coalition.next_epoch_drafts import draft_next_epoch
 
     require_unused_path(out, force=force)
-    hand = at.load_signing_context()
+    signing = at.load_signing_context()
     cards = [read_card(path) for path in card]
     require_distinct_members(cards)
-    doubts = check_card_addresses(cards, hand.read_coalition_file().members)
-    if len(hand.read_coalition_file().members) == 1:
-        print_warnings([ALL_RECORDS], strict=False)
-    value = _write_next_epoch_draft(at, hand, out, partial(draft_next_epoch, cards=cards), force=force)
-    value["warnings"] = [*doubts, *value["warnings"]]
+    card_issues = check_card_addresses(cards, signing.read_coalition_file().members)
+    if len(signing.read_coalition_file().members) == 1:
+        print_warnings([ALL_RECORDS_WARNING], strict=False)
+    value = _write_next_epoch_draft(at, signing, out, partial(draft_next_epoch, cards=cards), force=force)
+    value["warnings"] = [*card_issues, *value["warnings"]]
 
     def print_result(console: Console) -> None:
-        print_draft_summary(console, hand, value)
+        print_draft_summary(console, signing, value)
         console.print(
             "The new member must sign the draft before you propose it, and counts toward the quorum as soon"
             " as it is admitted. See docs/join.md."
@@ -185,18 +185,23 @@ def upgrade(
     from comity.node.coalition.next_epoch_drafts import EpochChanges, draft_next_epoch
 
     require_unused_path(out, force=force)
-    hand = at.load_signing_context()
+    signing = at.load_signing_context()
 
-    def build_draft(held: CoalitionFile, author: SigningIdentity, now: int) -> CoalitionFile:
-        newest = held.epochs and decode_epoch(held.epochs[-1]).engines == (compute_engine_id(),)
-        changes: EpochChanges = {"upgrade": not (newest and (ballots or publisher)), "ballots": ballots}
+    def build_draft(current: CoalitionFile, identity: SigningIdentity, now: int) -> CoalitionFile:
+        has_latest_engine = current.epochs and decode_epoch(current.epochs[-1]).engines == (
+            compute_engine_id(),
+        )
+        changes: EpochChanges = {
+            "upgrade": not (has_latest_engine and (ballots or publisher)),
+            "ballots": ballots,
+        }
         if publisher:
-            require_members("--publisher", publisher, list(held.current_members))
+            require_members("--publisher", publisher, list(current.current_members))
             changes["publishers"] = publisher
-        return draft_next_epoch(held, author, now, **changes)
+        return draft_next_epoch(current, identity, now, **changes)
 
-    value = _write_next_epoch_draft(at, hand, out, build_draft, force=force)
-    print_output(value, at.as_json, lambda out_: print_draft_summary(out_, hand, value))
+    value = _write_next_epoch_draft(at, signing, out, build_draft, force=force)
+    print_output(value, at.as_json, lambda out_: print_draft_summary(out_, signing, value))
 
 
 @register_command(
@@ -238,42 +243,48 @@ def rekey(
     from comity.node.node_dir.signing_devices import SigningDevice
 
     require_unused_path(out, force=force)
-    hand = at.load_signing_context()
-    places = [hand.resolve_key_location(name) for name in add or ()]
-    added, signer = load_organization_keys(places, hand.passphrase)
+    signing = at.load_signing_context()
+    key_locations = [signing.resolve_key_location(name) for name in add or ()]
+    added, signer = load_organization_keys(key_locations, signing.passphrase)
     dropped, _ = load_organization_keys(
-        [hand.resolve_key_location(name) for name in drop or ()], hand.passphrase
+        [signing.resolve_key_location(name) for name in drop or ()], signing.passphrase
     )
-    devices = [place for place in places if isinstance(place, SigningDevice)]
+    devices = [location for location in key_locations if isinstance(location, SigningDevice)]
     for device in devices:
         device.check_can_sign()
 
-    def build_draft(held: CoalitionFile, author: SigningIdentity, now: int) -> CoalitionFile:
-        voter = read_card(hand.home.card).node_key
-        known, other = load_remembered_devices(hand.home), signer
-        staying = [key for key in held.get_member_keys(author.member) if key in known and key not in dropped]
-        if other is None and author.signer.public_key in dropped and staying:
-            other = get_confirmed_device(hand.home, known[staying[0]])
-        return draft_key_change(held, author, now, add=added, drop=dropped, signer=other, voter=voter)
+    def build_draft(current: CoalitionFile, identity: SigningIdentity, now: int) -> CoalitionFile:
+        voter = read_card(signing.home.card).node_key
+        saved_devices, new_signer = load_remembered_devices(signing.home), signer
+        remaining_keys = [
+            key
+            for key in current.get_member_keys(identity.member)
+            if key in saved_devices and key not in dropped
+        ]
+        if new_signer is None and identity.signer.public_key in dropped and remaining_keys:
+            new_signer = get_confirmed_device(signing.home, saved_devices[remaining_keys[0]])
+        return draft_key_change(
+            current, identity, now, add=added, drop=dropped, signer=new_signer, voter=voter
+        )
 
-    value = _write_next_epoch_draft(at, hand, out, build_draft, force=force, signs=False)
+    value = _write_next_epoch_draft(at, signing, out, build_draft, force=force, should_sign=False)
     for device in devices:
-        remember_device(hand.home, device)
+        remember_device(signing.home, device)
 
     def print_result(out_: Console) -> None:
-        print_draft_summary(out_, hand, value)
+        print_draft_summary(out_, signing, value)
         if dropped:
             out_.print(
                 "Once the change takes effect, re-sign the records signed with the old key, and then"
                 " restart the node:"
             )
-            named = "" if devices else " --organization-key FILE"
-            out_.print(f"  comity key renew --home {hand.home.quoted_path}{named}")
+            key_option = "" if devices else " --organization-key FILE"
+            out_.print(f"  comity key renew --home {signing.home.quoted_path}{key_option}")
             out_.print(
                 "If no one else had access to the old key, add --re-sign all. Otherwise, the command lists"
                 " the records for you to review."
             )
-            if hand.home.has_multiple_coalitions:
+            if signing.home.has_multiple_coalitions:
                 out_.print(
                     "The node's other coalitions will keep using the old key until you replace it in each"
                     " of them."
@@ -320,7 +331,7 @@ def leave(
             "--immediately",
             "Stop participating immediately, without a new configuration version. The node must belong to"
             " at least one other coalition.",
-            former="--at-once",
+            former_name="--at-once",
         ),
     ] = False,
 ) -> None:
@@ -341,25 +352,26 @@ def _leave_immediately(at: CommonOptions) -> None:
     from comity.node.coalition.memberships import list_memberships
     from comity.node.node_dir.private_files import write_file
 
-    hand = at.load_signing_context()
-    file = hand.read_coalition_file()
+    signing = at.load_signing_context()
+    file = signing.read_coalition_file()
     if not any(
-        held.home != hand.home and held.belonging.part == "member" for held in list_memberships(hand.home)
+        membership.home != signing.home and membership.summary.part == "member"
+        for membership in list_memberships(signing.home)
     ):
         raise ConfigError(
             f"Cannot leave {file.name} with --immediately, because it is this node's only coalition. To stop"
             " participating, stop the node."
         )
-    write_file(hand.home.left, b"")
+    write_file(signing.home.left_marker, b"")
 
     show_lines(
-        {"name": file.name, "coalition": hand.read_coalition_id().hex(), "left": True},
+        {"name": file.name, "coalition": signing.read_coalition_id().hex(), "left": True},
         at.as_json,
         f"This node has left {file.name}. It retains its records but no longer votes in that coalition.",
         "Steps that read data owned by the coalition's other members will be refused, because the node can"
         " no longer request their consent.",
         "To rejoin, run:",
-        f"  comity coalition join {quote_for_shell(hand.home.coalition)}",
+        f"  comity coalition join {quote_for_shell(signing.home.coalition)}",
     )
 
 
@@ -368,17 +380,17 @@ def _draft_member_removal(at: SigningOptions, member: str, out: Path, *, force: 
     from comity.node.coalition.next_epoch_drafts import draft_next_epoch
 
     require_unused_path(out, force=force)
-    hand = at.load_signing_context()
-    value = _write_next_epoch_draft(at, hand, out, partial(draft_next_epoch, without=member), force=force)
-    by_ballot = bool(decode_epoch(hand.read_coalition_file().epochs[-1]).ballot_keys)
+    signing = at.load_signing_context()
+    value = _write_next_epoch_draft(at, signing, out, partial(draft_next_epoch, without=member), force=force)
+    by_ballot = bool(decode_epoch(signing.read_coalition_file().epochs[-1]).ballot_keys)
 
     def print_result(out_: Console) -> None:
-        print_draft_summary(out_, hand, value)
-        if not by_ballot and member != hand.read_config().member:
+        print_draft_summary(out_, signing, value)
+        if not by_ballot and member != signing.read_config().member:
             out_.print(
                 f"This coalition does not use ballots, so {member} must sign its own dismissal.",
                 "If it won't sign, the remaining members can continue in a successor coalition:",
-                f"  comity coalition create-successor {quote_for_shell(hand.home.coalition)} --card CARD --card CARD"
+                f"  comity coalition create-successor {quote_for_shell(signing.home.coalition)} --card CARD --card CARD"
                 " --home NEW_DIR",
             )
 
@@ -391,7 +403,7 @@ def _draft_member_removal(at: SigningOptions, member: str, out: Path, *, force: 
     "comity coalition create-successor OLD_DIR/coalition.toml --card north/card.toml --card south/card.toml"
     " --home north",
     "comity coalition sign coalition.toml --home OTHER_DIR",
-    former="succeed",
+    former_name="succeed",
 )
 def succeed(
     at: SigningOptions,
@@ -430,26 +442,26 @@ def succeed(
     from comity.node.signing.context import now
 
     require_unused_path(out, force=force)
-    hand, cards = at.load_signing_context(), [read_card(path) for path in card]
+    signing, cards = at.load_signing_context(), [read_card(path) for path in card]
     require_distinct_members(cards)
-    before = read_coalition_file(old)
+    predecessor = read_coalition_file(old)
     with prefix_errors_with_path(old):
-        summarize_coalition_status(before)
-        classes = get_epoch_taxonomy(before, before.epochs[-1]) if before.epochs else None
+        summarize_coalition_status(predecessor)
+        classes = get_epoch_taxonomy(predecessor, predecessor.epochs[-1]) if predecessor.epochs else None
     if classes is None:
         raise ConfigError(
             f"{old}: Cannot create a successor, because this coalition was never established or the file is"
             " missing its taxonomy."
         )
-    newest = before.epochs[-1]
-    policies = [NamedPolicy(name, body) for name, body in get_epoch_policies(before, newest).items()]
-    author = hand.load_organization_identity(at.organization_key, None)
-    file = draft_genesis(before.name, cards, classes, policies, author, now(), founded_from=newest.id)
-    file = sign_draft(file, author, read_card(hand.home.card), now())
+    newest = predecessor.epochs[-1]
+    policies = [NamedPolicy(name, body) for name, body in get_epoch_policies(predecessor, newest).items()]
+    identity = signing.load_organization_identity(at.organization_key, None)
+    file = draft_genesis(predecessor.name, cards, classes, policies, identity, now(), founded_from=newest.id)
+    file = sign_draft(file, identity, read_card(signing.home.card), now())
     value = summarize_coalition_status(file) | {
         "file": str(out),
         "founded_from": newest.id.hex(),
         "warnings": check_card_addresses(cards),
     }
     write_coalition_file(out, file, replace=force)
-    print_output(value, at.as_json, lambda out_: print_draft_summary(out_, hand, value))
+    print_output(value, at.as_json, lambda out_: print_draft_summary(out_, signing, value))

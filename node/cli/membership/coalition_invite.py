@@ -203,9 +203,9 @@ def invite(
         raise ConfigError(_POLICY_REQUIRED)
     closed = _resolve_closed_option(asset, keep, closed=closed)
     tables, guesses = generate_table_definitions(table or [], person or [], approval, encoding)
-    founding = None
+    new_coalition = None
     if name:
-        rules = partial(
+        build_spec = partial(
             NewCoalitionSpec.from_options,
             name,
             asset or [],
@@ -214,22 +214,22 @@ def invite(
             taxonomy,
             tables,
         )
-        founding = rules(
+        new_coalition = build_spec(
             is_closed=bool(asset) and should_use_closed_policy(closed, as_json=at.as_json), keep=keep or []
         )
         if asset and closed is None:
-            founding = replace(founding, fallback=rules())
-        founding.print_table_definitions(at, 1 + len(member) if member else 2, guesses)
+            new_coalition = replace(new_coalition, fallback=build_spec())
+        new_coalition.print_table_definitions(at, 1 + len(member) if member else 2, guesses)
     if not member:
-        run_invitation(at, founding, minutes, expect_key, automation)
-    elif founding is None:
+        run_invitation(at, new_coalition, minutes, expect_key, automation)
+    elif new_coalition is None:
         raise ConfigError(
             "--member applies only when creating a coalition. Add --name to create one, or omit --member to"
             " invite one organization to an existing coalition."
         )
     else:
         expected = parse_expected_fingerprint(at, fingerprint, expect_key)
-        invite_founders(at, founding, member, minutes, expected, automation)
+        invite_founders(at, new_coalition, member, minutes, expected, automation)
 
 
 @register_command(app, "fingerprint", "comity coalition fingerprint institute.toml clinic.toml registry.toml")

@@ -18,9 +18,9 @@ ENGINE_DIGITS: Final = 16
 RULE_WARNINGS_MAX: Final = 3
 """Warnings about rules that a member reads before it signs a draft."""
 _NO_NODE: Final[Mapping[str, Any]] = {"node": "-", "certified": False, "addresses": ()}
-_MARKS: Final[Mapping[str, str]] = {"added": "+", "removed": "-", "changed": "~"}
+_CHANGE_MARKERS: Final[Mapping[str, str]] = {"added": "+", "removed": "-", "changed": "~"}
 _STATE_LABELS: Final[Mapping[str, str]] = {"founded": "established", "gathering": "no draft yet"}
-_WORDS: Final[Mapping[str, str]] = {
+_CHANGE_LABELS: Final[Mapping[str, str]] = {
     "observation_weight": "weight of each other member's endorsement",
     "weight_min": "minimum weight",
     "ballots": "signatures required for a change",
@@ -34,11 +34,11 @@ _WORDS: Final[Mapping[str, str]] = {
 }
 
 
-def print_coalition_status(out: Console, standing: Any) -> None:
+def print_coalition_status(out: Console, status: Any) -> None:
     """Print the members of a coalition, and who has signed."""
-    number = standing["draft"] if standing["draft"] is not None else standing["epoch"]
-    state = _STATE_LABELS.get(standing["state"], standing["state"])
-    out.print(f"Coalition {standing['name']}: epoch {number}, {state}. {standing['tolerance'].capitalize()}.")
+    number = status["draft"] if status["draft"] is not None else status["epoch"]
+    state = _STATE_LABELS.get(status["state"], status["state"])
+    out.print(f"Coalition {status['name']}: epoch {number}, {state}. {status['tolerance'].capitalize()}.")
     print_table(
         out,
         ("MEMBER", "SIGNED", "NODE", "CERTIFIED", "ADDRESSES"),
@@ -50,62 +50,62 @@ def print_coalition_status(out: Console, standing: Any) -> None:
                 "yes" if node["certified"] else "no",
                 " ".join(node["addresses"]) or "-",
             )
-            for member in standing["members"]
+            for member in status["members"]
             for node in member["nodes"] or (_NO_NODE,)
         ),
         "No members yet.",
     )
     out.print(
-        f"Policies: {', '.join(standing['policies']) or 'none'}. Drafted {format_time(standing['started'])}."
+        f"Policies: {', '.join(status['policies']) or 'none'}. Drafted {format_time(status['started'])}."
     )
-    if standing["unsigned"]:
+    if status["unsigned"]:
         out.print(
-            f"Waiting for signatures from {_format_pending_signers(standing)}. To sign, run:",
+            f"Waiting for signatures from {_format_pending_signers(status)}. To sign, run:",
             "  comity coalition sign FILE",
         )
-    elif standing["ballot"]:
+    elif status["ballot"]:
         out.print(
             "Enough members have signed this draft. Once it is proposed, the nodes will adopt it"
             " automatically."
         )
     # A member that has not signed yet certifies its node when it signs.
-    alone = [
+    uncertified_nodes = [
         node["node"]
-        for member in standing["members"]
+        for member in status["members"]
         for node in member["nodes"]
         if member["signed"] and not node["certified"]
     ]
-    if alone:
+    if uncertified_nodes:
         out.print(
-            f"No certificate yet for {', '.join(alone)}. To add one, the node's organization must sign the"
+            f"No certificate yet for {', '.join(uncertified_nodes)}. To add one, the node's organization must sign the"
             " file again."
         )
-    if standing["missing"]:
-        out.print(f"The file is missing {', '.join(standing['missing'])}.")
-    if standing["complete"] and len(standing["members"]) > 1:
+    if status["missing"]:
+        out.print(f"The file is missing {', '.join(status['missing'])}.")
+    if status["complete"] and len(status["members"]) > 1:
         out.print("The file is complete. Each member can now join with:", "  comity coalition join FILE")
-    elif standing["complete"]:
+    elif status["complete"]:
         out.print("The file is complete.")
-    if standing["fingerprint"] and standing["state"] == "founded":
-        out.print(f"Roots fingerprint (compare it over a separate channel): {standing['fingerprint']}")
+    if status["fingerprint"] and status["state"] == "founded":
+        out.print(f"Roots fingerprint (compare it over a separate channel): {status['fingerprint']}")
 
 
-def _format_pending_signers(standing: Any) -> str:
+def _format_pending_signers(status: Any) -> str:
     """Return the members that still have to sign a draft, in words. With ballots, a part of the others is enough."""
-    own = standing["own_missing"]
-    others = [member for member in standing["unsigned"] if member not in own]
-    if not standing["ballot"] or not others:
-        return ", ".join(standing["unsigned"])
-    wanted = f"some of {', '.join(others)} ({standing['needed']} members must sign in total)"
-    return f"{', '.join(own)}, and from {wanted}" if own else wanted
+    own = status["own_missing"]
+    others = [member for member in status["unsigned"] if member not in own]
+    if not status["ballot"] or not others:
+        return ", ".join(status["unsigned"])
+    quorum_text = f"some of {', '.join(others)} ({status['needed']} members must sign in total)"
+    return f"{', '.join(own)}, and from {quorum_text}" if own else quorum_text
 
 
 def print_coalition_warnings(out: Console, warnings: Sequence[Any], most: int | None = None) -> None:
     """Print warnings about entries that are allowed and perhaps not intended: all, or the first ones."""
     for warning in warnings[:most]:
-        place = f":{warning['line']}:{warning['column']}" if warning["line"] else ""
+        location = f":{warning['line']}:{warning['column']}" if warning["line"] else ""
         hint = f" ({warning['hint']})" if warning["hint"] else ""
-        out.print(f"{warning['file']}{place}: warning: {warning['message']} [{warning['code']}]{hint}")
+        out.print(f"{warning['file']}{location}: warning: {warning['message']} [{warning['code']}]{hint}")
     if most is not None and len(warnings) > most:
         out.print(
             f"{format_count(len(warnings) - most, 'more warning')} not shown. To see all warnings, run:",
@@ -113,14 +113,14 @@ def print_coalition_warnings(out: Console, warnings: Sequence[Any], most: int | 
         )
 
 
-def print_draft_summary(console: Console, hand: SigningContext, value: Any) -> None:
+def print_draft_summary(console: Console, signing: SigningContext, value: Any) -> None:
     """Print the state of a new draft, and who has to sign it."""
     print_coalition_warnings(console, value["warnings"])
     print_coalition_status(console, value)
-    print_next_steps(console, hand, value)
+    print_next_steps(console, signing, value)
 
 
-def print_next_steps(console: Console, hand: SigningContext, value: Any) -> None:
+def print_next_steps(console: Console, signing: SigningContext, value: Any) -> None:
     """Print the next step after an epoch was drafted."""
     if value["ballot"]:
         if value["own_missing"]:
@@ -128,7 +128,7 @@ def print_next_steps(console: Console, hand: SigningContext, value: Any) -> None
             console.print("Each recipient must sign it with `comity coalition sign` and send it back.")
         console.print(
             "Next, propose the draft:",
-            f"  comity coalition propose {value['file']} --home {hand.home.quoted_path}",
+            f"  comity coalition propose {value['file']} --home {signing.home.quoted_path}",
         )
         console.print("The nodes will distribute the draft and adopt it once enough members have signed.")
         return
@@ -136,7 +136,7 @@ def print_next_steps(console: Console, hand: SigningContext, value: Any) -> None
         # In a coalition of one, nobody else has to see the draft.
         console.print(
             "Next, activate the change:",
-            f"  comity coalition join {value['file']} --home {hand.home.quoted_path}",
+            f"  comity coalition join {value['file']} --home {signing.home.quoted_path}",
         )
         return
     console.print(f"Next, send {value['file']} to {', '.join(value['unsigned'])}.")
@@ -287,28 +287,28 @@ def _format_column_classes(columns: Iterable[Any]) -> str:
 
 
 def _format_export_settings(export: Any) -> list[str]:
-    lines = {
+    labels = {
         "keep_personal": "personal but allowed for export",
         "plain": "not personal",
         "replaced": "replaced",
         "withhold": "withheld",
     }
-    stated = [
-        f"{words}: {', '.join(map(quote_if_needed, export[line]))}"
-        for line, words in lines.items()
-        if export[line]
+    descriptions = [
+        f"{label}: {', '.join(map(quote_if_needed, export[setting]))}"
+        for setting, label in labels.items()
+        if export[setting]
     ]
-    has_decided = any(export[line] for line in ("keep_personal", "plain", "replaced"))
-    if has_decided and export["lifts"]:
-        stated.append(
+    has_exemptions = any(export[setting] for setting in ("keep_personal", "plain", "replaced"))
+    if has_exemptions and export["lifts"]:
+        descriptions.append(
             f"rules that do not apply to these columns: {', '.join(map(quote_if_needed, export['lifts']))}"
         )
-    kept = (
+    allowlist = (
         "all columns"
         if export["keep"] == ["*"]
         else ", ".join(map(quote_if_needed, export["keep"])) or "empty"
     )
-    return [f"allowlist: {kept}", *stated]
+    return [f"allowlist: {allowlist}", *descriptions]
 
 
 def _format_release_recipients(release: Any) -> str:
@@ -323,16 +323,16 @@ def _format_release_approvers(release: Any) -> str:
 # What a draft changes
 
 
-def print_draft_changes(out: Console, changes: Sequence[Any], before: int) -> None:
+def print_draft_changes(out: Console, changes: Sequence[Any], previous_epoch: int) -> None:
     """Print the changes of a draft against the epoch before it: every changed rule with its old and its new text."""
     if not changes:
-        out.print(f"No changes from epoch {before}, apart from the signatures.")
+        out.print(f"No changes from epoch {previous_epoch}, apart from the signatures.")
         return
-    out.print(f"Changes from configuration version (epoch) {before} (+ added, - removed, ~ changed):")
+    out.print(f"Changes from configuration version (epoch) {previous_epoch} (+ added, - removed, ~ changed):")
     for change in changes:
-        what = f"{_WORDS.get(change['what'], change['what'])} {change['name']}".rstrip()
+        what = f"{_CHANGE_LABELS.get(change['what'], change['what'])} {change['name']}".rstrip()
         note = f" ({change['note']})" if "note" in change else ""
-        out.print(f"  {_MARKS[change['change']]} {what}{note}")
+        out.print(f"  {_CHANGE_MARKERS[change['change']]} {what}{note}")
         for mark, value in zip("-+", _strip_unchanged_entries(change), strict=True):
             for line in _format_change_value(change["what"], value):
                 out.print(f"      {mark} {line}")
@@ -360,8 +360,8 @@ def _format_change_value(what: str, value: Any) -> list[str]:
     """Return a value before or after the change, as one line for each part."""
     if value in ("", None):
         return []
-    if what in _WRITTEN:
-        return [_WRITTEN[what](value)]
+    if what in _VALUE_FORMATTERS:
+        return [_VALUE_FORMATTERS[what](value)]
     if isinstance(value, str):
         return value.splitlines()
     if isinstance(value, list):
@@ -370,18 +370,18 @@ def _format_change_value(what: str, value: Any) -> list[str]:
     return [str(value)]
 
 
-_UNBOUND: Final = {
+_UNBOUND_VERSION_NOTES: Final = {
     None: "",
     True: "; all members can read versions that have no content hash",
     False: "; no one can read versions that have no content hash",
 }
 
-_WRITTEN: Final[Mapping[str, Callable[[Any], str]]] = {
+_VALUE_FORMATTERS: Final[Mapping[str, Callable[[Any], str]]] = {
     "asset": lambda a: (
         (
             f"data class {a['data_class']}; rows grouped by {a['rows_by'] or '-'}; columns {_format_asset_columns(a)}"
         )
-        + _UNBOUND[a["unbound"]]
+        + _UNBOUND_VERSION_NOTES[a["unbound"]]
     ),
     "ballots": lambda value: "a quorum of members" if value else "all members",
     "class": lambda c: (
@@ -418,21 +418,26 @@ def warn_if_draft_is_old(out: Console, epoch: SignedRecord | None) -> None:
     from comity.attestation.bundles.engine_ids import ENGINES
     from comity.node.coalition.epoch_signing import decode_epoch
     from comity.node.signing.context import now
-    from comity.protocol.decision_inputs.editions import BOUNDS, select_engine
+    from comity.protocol.decision_inputs.editions import EDITION_LIMITS, select_engine
 
     if epoch is None or epoch.header.number == 0:
         return
-    body, before = decode_epoch(epoch), epoch.header.number - 1
+    body, previous_epoch = decode_epoch(epoch), epoch.header.number - 1
     started = body.started
     # Finding the engine takes a third of a second, and most drafts are signed within ten minutes.
-    late_s = BOUNDS[select_engine(body.engines, ENGINES)[1]].late_s if now() > started + LEASE_S else LEASE_S
+    late_s = (
+        EDITION_LIMITS[select_engine(body.engines, ENGINES)[1]].late_s
+        if now() > started + LEASE_S
+        else LEASE_S
+    )
     if now() <= started + late_s:
         return
     out.print(
-        f"Epoch {before + 1} was drafted at {format_time(started)}. Steps continue to run under epoch {before}"
+        f"Epoch {previous_epoch + 1} was drafted at {format_time(started)}."
+        f" Steps continue to run under epoch {previous_epoch}"
         " until all members have signed it.",
-        f"Once epoch {before + 1} takes effect, partners will refuse to accept as inputs any outputs created"
-        f" under epoch {before} between {format_time(started + late_s)} and now, until those outputs are"
+        f"Once epoch {previous_epoch + 1} takes effect, partners will refuse to accept as inputs any outputs created"
+        f" under epoch {previous_epoch} between {format_time(started + late_s)} and now, until those outputs are"
         " materialized again. If such an output has inputs from the same period, rematerialize the inputs"
         " first.",
     )

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 app = create_command_group()
 
-DAYS: Final = 14
+DEFAULT_PROPOSAL_DAYS: Final = 14
 ReasonOption = Annotated[
     str,
     declare_option(
@@ -62,7 +62,7 @@ def propose(
         declare_number_option(
             1,
             30,
-            f"Number of days until the proposal expires. Defaults to {DAYS}. You can extend an open"
+            f"Number of days until the proposal expires. Defaults to {DEFAULT_PROPOSAL_DAYS}. You can extend an open"
             " proposal, but not shorten it.",
             "--days",
         ),
@@ -80,32 +80,32 @@ def propose(
     from comity.node.signing.context import now
 
     content = read_coalition_file(file)
-    hand = at.load_signing_context().with_coalition(content.coalition)
+    signing = at.load_signing_context().with_coalition(content.coalition)
     with prefix_errors_with_path(file):
         verify_coalition_file(content)
         require_author_signature(content)
         if content.draft is None:
-            raise ConfigError(_explain_missing_draft(hand, content, file))
-    require_open_draft(hand, content, "propose")
+            raise ConfigError(_explain_missing_draft(signing, content, file))
+    require_open_draft(signing, content, "propose")
     author = content.draft.header.member
-    is_own = author == hand.read_config().member
+    is_own = author == signing.read_config().member
     if not is_own and (days or reason):
         print_warnings(
             [f"Ignoring --days and --reason, because this draft was created by {author}."], strict=False
         )
-    before = _get_proposal_deadline(hand, content.draft.id)
+    previous_deadline = _get_proposal_deadline(signing, content.draft.id)
     # The node refuses a time after the longest one, and its clock may be behind.
-    lasts = min((days or DAYS) * DAY_S, SIGNING_S_MAX - 60)
-    until = now() + lasts if is_own and (days or not before) else 0
-    value: Any = submit_draft(hand, content, until=until, reason=reason if is_own else "")
+    duration_s = min((days or DEFAULT_PROPOSAL_DAYS) * DAY_S, SIGNING_S_MAX - 60)
+    until = now() + duration_s if is_own and (days or not previous_deadline) else 0
+    value: Any = submit_draft(signing, content, until=until, reason=reason if is_own else "")
 
     def print_result(out: Console) -> None:
-        _print_proposal(out, hand, value)
-        if before and value["until"] > before:
+        _print_proposal(out, signing, value)
+        if previous_deadline and value["until"] > previous_deadline:
             out.print(
-                f"This draft had already been proposed. Its previous deadline was {format_time(before)}."
+                f"This draft had already been proposed. Its previous deadline was {format_time(previous_deadline)}."
             )
-        elif before:
+        elif previous_deadline:
             out.print("This draft had already been proposed. Its deadline is unchanged.")
             if is_own and days:
                 out.print(
@@ -115,13 +115,13 @@ def propose(
     print_output(value, at.as_json, print_result)
 
 
-def _explain_missing_draft(hand: SigningContext, content: CoalitionFile, file: Path) -> str:
+def _explain_missing_draft(signing: SigningContext, content: CoalitionFile, file: Path) -> str:
     newest = len(content.epochs) - 1
-    held = hand.read_coalition_file() if hand.home.coalition.exists() else None
-    if content.epochs and (held is None or newest >= len(held.epochs)):
+    current = signing.read_coalition_file() if signing.home.coalition.exists() else None
+    if content.epochs and (current is None or newest >= len(current.epochs)):
         return (
             f"There is nothing to propose, because epoch {newest} already has all required signatures. To"
-            f" activate it, run: comity coalition join {quote_for_shell(file)} --home {hand.home.quoted_path}"
+            f" activate it, run: comity coalition join {quote_for_shell(file)} --home {signing.home.quoted_path}"
         )
     return (
         "The file does not contain a draft. Create one with a command such as `comity policy publish` or"
@@ -129,16 +129,16 @@ def _explain_missing_draft(hand: SigningContext, content: CoalitionFile, file: P
     )
 
 
-def _get_proposal_deadline(hand: SigningContext, draft: bytes) -> int:
+def _get_proposal_deadline(signing: SigningContext, draft: bytes) -> int:
     """The time until which a draft is proposed already; 0 if it is not, or not any more."""
-    for proposal in hand.create_reader_client().list_proposals():
+    for proposal in signing.create_reader_client().list_proposals():
         if proposal["draft"] == draft.hex() and proposal["state"] != "ended":
             # A draft that nobody has proposed is open for the longest time.
             return proposal["until"] if proposal["until"] < proposal["drafted"] + SIGNING_S_MAX else 0
     return 0
 
 
-def require_open_draft(hand: SigningContext, file: CoalitionFile, deed: str) -> None:
+def require_open_draft(signing: SigningContext, file: CoalitionFile, action: str) -> None:
     """Refuse a draft if this home has an epoch of its number already, or if its author has withdrawn it.
 
     Without ballots, a withdrawn draft may still be signed, with a warning. `deed` is `sign` or `propose`.
@@ -146,28 +146,30 @@ def require_open_draft(hand: SigningContext, file: CoalitionFile, deed: str) -> 
     from comity.node.client import NodeError
     from comity.node.coalition.epoch_signing import requires_ballot
 
-    held = hand.read_coalition_file() if hand.home.coalition.exists() else None
-    if held is None or file.draft is None or held.coalition != file.coalition:
+    current = signing.read_coalition_file() if signing.home.coalition.exists() else None
+    if current is None or file.draft is None or current.coalition != file.coalition:
         return
-    number, again = file.draft.header.number, "To propose the change again, create a new draft."
-    if number < len(held.epochs):
-        is_it = held.epochs[number].id == file.draft.id
-        which = "this draft" if is_it else "a different draft"
+    number, redraft_hint = file.draft.header.number, "To propose the change again, create a new draft."
+    if number < len(current.epochs):
+        is_same_draft = current.epochs[number].id == file.draft.id
+        adopted_draft = "this draft" if is_same_draft else "a different draft"
         raise ConfigError(
             (
-                f"There is nothing to {deed}, because {which} was already adopted as epoch {number}."
-                f" The active epoch is {len(held.epochs) - 1}."
+                f"There is nothing to {action}, because {adopted_draft} was already adopted as epoch {number}."
+                f" The active epoch is {len(current.epochs) - 1}."
             )
-            + ("" if is_it else f". {again}")
+            + ("" if is_same_draft else f". {redraft_hint}")
         )
-    known: list[EpochProposal] = []
+    known_proposals: list[EpochProposal] = []
     with suppress(NodeError, ConfigError):
-        known = hand.create_reader_client().list_proposals()
-    for proposal in known:
+        known_proposals = signing.create_reader_client().list_proposals()
+    for proposal in known_proposals:
         if proposal["draft"] != file.draft.id.hex() or proposal["state"] != "withdrawn":
             continue
-        if deed != "sign" or requires_ballot(file.draft):
-            raise ConfigError(f"There is nothing to {deed}, because the proposal was withdrawn. {again}")
+        if action != "sign" or requires_ballot(file.draft):
+            raise ConfigError(
+                f"There is nothing to {action}, because the proposal was withdrawn. {redraft_hint}"
+            )
         # Those who have signed it can sign no other draft, so the others must be able to finish it.
         print_warnings(
             [
@@ -180,12 +182,13 @@ def require_open_draft(hand: SigningContext, file: CoalitionFile, deed: str) -> 
         )
 
 
-def require_proposal_file(hand: SigningContext, file: Path) -> None:
+def require_proposal_file(signing: SigningContext, file: Path) -> None:
     """Refuse the path of a proposal's file that the node has removed, because the proposal is over."""
     from comity.node.node_dir.node_directory import NodeDirectory
 
     folders = {
-        home.proposals.resolve() for home in (NodeDirectory(hand.home.path), *hand.home.list_coalitions())
+        home.proposals.resolve()
+        for home in (NodeDirectory(signing.home.path), *signing.home.list_coalitions())
     }
     if file.resolve().parent in folders and not file.exists():
         raise ConfigError(
@@ -196,7 +199,7 @@ def require_proposal_file(hand: SigningContext, file: Path) -> None:
 
 
 def submit_draft(
-    hand: SigningContext, file: CoalitionFile, *, until: int = 0, reason: str = ""
+    signing: SigningContext, file: CoalitionFile, *, until: int = 0, reason: str = ""
 ) -> EpochProposal:
     """Give the newest epoch of a file to the running node, with its signatures and the records that it names."""
     from comity.node.client.governance_schemas import ProposalRequest
@@ -205,13 +208,15 @@ def submit_draft(
     newest = file.latest_epoch_or_draft
     if newest is None:
         raise ConfigError("The file does not contain a configuration version (epoch).")
-    held = {record.id for record in hand.read_coalition_file().records}
-    lacked = (record for record in file.records if record.id not in held and record.header.kind != "epoch")
-    draft, *records = (base64.b64encode(r.to_bytes()).decode() for r in (newest, *lacked))
-    client = hand.create_operator_client()
+    known_ids = {record.id for record in signing.read_coalition_file().records}
+    new_records = (
+        record for record in file.records if record.id not in known_ids and record.header.kind != "epoch"
+    )
+    draft, *records = (base64.b64encode(r.to_bytes()).decode() for r in (newest, *new_records))
+    client = signing.create_operator_client()
     # Nothing leaves while no node answers.
     client.get_status()
-    mark_signature_sent(hand.home, newest)
+    mark_signature_sent(signing.home, newest)
     return client.propose_epoch(ProposalRequest(draft, records, until, reason))
 
 
@@ -220,7 +225,7 @@ def submit_draft(
     "proposals",
     "comity coalition proposals",
     "comity coalition proposals --json",
-    in_each=True,
+    per_coalition=True,
 )
 def proposals(at: CommonOptions) -> None:
     """List proposed configuration versions (epochs), their deadlines, and who has signed or declined.
@@ -228,8 +233,8 @@ def proposals(at: CommonOptions) -> None:
     The node stores a coalition file for each proposal in the `proposals` subdirectory of the node directory.
     Review a proposal with `comity coalition show FILE`, and sign it with `comity coalition sign FILE`.
     """
-    hand = at.load_signing_context()
-    entries = hand.create_reader_client().list_proposals()
+    signing = at.load_signing_context()
+    entries = signing.create_reader_client().list_proposals()
 
     def print_result(out: Console) -> None:
         if not entries:
@@ -238,7 +243,7 @@ def proposals(at: CommonOptions) -> None:
                 "When a new epoch takes effect, all other proposals are closed. If you still need one of"
                 " those changes, create a new draft."
             )
-        print_proposals(out, hand, entries)
+        print_proposals(out, signing, entries)
         if sum(entry["state"] in ("signing", "ballot") for entry in entries) > 1:
             out.print("Only one of these proposals can take effect. The others will then be closed.")
 
@@ -259,12 +264,12 @@ def withdraw(at: CommonOptions, proposal: ProposalArgument, reason: ReasonOption
     """
     from comity.node.client.governance_schemas import ProposalWithdrawalRequest
 
-    hand = at.load_signing_context()
+    signing = at.load_signing_context()
     draft = _resolve_draft_id(
-        proposal, [entry["draft"] for entry in hand.create_reader_client().list_proposals()]
+        proposal, [entry["draft"] for entry in signing.create_reader_client().list_proposals()]
     )
-    value: Any = hand.create_operator_client().withdraw_proposal(ProposalWithdrawalRequest(draft, reason))
-    print_output(value, at.as_json, lambda out: _print_proposal(out, hand, value))
+    value: Any = signing.create_operator_client().withdraw_proposal(ProposalWithdrawalRequest(draft, reason))
+    print_output(value, at.as_json, lambda out: _print_proposal(out, signing, value))
 
 
 def _resolve_draft_id(text: str, drafts: Sequence[str]) -> str:
@@ -274,14 +279,14 @@ def _resolve_draft_id(text: str, drafts: Sequence[str]) -> str:
     text = Path(text).stem if text.endswith(".toml") else text
     matches = [draft for draft in drafts if len(text) >= PREFIX_MIN and draft.startswith(text.lower())]
     if len(matches) != 1:
-        open_ones = ", ".join(draft[:16] for draft in drafts) or "none"
+        open_ids = ", ".join(draft[:16] for draft in drafts) or "none"
         raise ConfigError(
-            f"{len(matches) or 'No'} proposals match the ID prefix {text}. Open proposals: {open_ones}."
+            f"{len(matches) or 'No'} proposals match the ID prefix {text}. Open proposals: {open_ids}."
         )
     return matches[0]
 
 
-_STATES: Final = {
+_STATE_DESCRIPTIONS: Final = {
     "signing": "is collecting signatures",
     "ballot": "has enough signatures and is being adopted by the nodes",
     "withdrawn": "was withdrawn",
@@ -293,17 +298,18 @@ def get_joining_members(proposal: EpochProposal) -> set[str]:
     return {change["member"] for change in proposal["changes"] if change["what"] == "joins"}
 
 
-def print_proposals(out: Console, hand: SigningContext, proposals: Sequence[EpochProposal]) -> None:
+def print_proposals(out: Console, signing: SigningContext, proposals: Sequence[EpochProposal]) -> None:
     for proposal in proposals:
-        _print_proposal(out, hand, proposal)
+        _print_proposal(out, signing, proposal)
 
 
-def _print_proposal(out: Console, hand: SigningContext, proposal: Any) -> None:
+def _print_proposal(out: Console, signing: SigningContext, proposal: Any) -> None:
     from comity.node.maintenance.proposal_files import get_proposal_path
 
-    why = f" ({proposal['reason']})" if proposal["reason"] else ""
+    reason_suffix = f" ({proposal['reason']})" if proposal["reason"] else ""
     out.print(
-        f"Epoch {proposal['epoch']}, proposed by {proposal['member']}{why}, {_STATES[proposal['state']]}."
+        f"Epoch {proposal['epoch']}, proposed by {proposal['member']}{reason_suffix},"
+        f" {_STATE_DESCRIPTIONS[proposal['state']]}."
     )
     for change in proposal["changes"]:
         out.print(f"  {change['message']}")
@@ -319,15 +325,18 @@ def _print_proposal(out: Console, hand: SigningContext, proposal: Any) -> None:
     print_table(out, ("MEMBER", "RESPONSE"), rows, "No members have signed.")
     if proposal["state"] == "signing":
         out.print(f"The proposal requires signatures from {format_count(proposal['needed'], 'member')}.")
-        newcomers = get_joining_members(proposal)
-        if beside := newcomers.intersection(proposal["signed"]):
+        new_members = get_joining_members(proposal)
+        if signed_new_members := new_members.intersection(proposal["signed"]):
             out.print(
-                f"Signatures from new members do not count toward that number: {', '.join(sorted(beside))}."
+                f"Signatures from new members do not count toward that number: {', '.join(sorted(signed_new_members))}."
             )
-        if unsigned := newcomers.difference(proposal["signed"]):
+        if unsigned := new_members.difference(proposal["signed"]):
             out.print(f"New members must also sign. Waiting for: {', '.join(sorted(unsigned))}.")
             out.print("Send them the draft file, and then propose the signed file that they return.")
-        if len({*proposal["signed"], *proposal["missing"]} - newcomers - set(declined)) < proposal["needed"]:
+        if (
+            len({*proposal["signed"], *proposal["missing"]} - new_members - set(declined))
+            < proposal["needed"]
+        ):
             out.print("The proposal cannot collect enough signatures unless a member that declined signs it.")
     # A node that still runs an earlier release does not say this.
     if proposal.get("awaited"):
@@ -341,9 +350,9 @@ def _print_proposal(out: Console, hand: SigningContext, proposal: Any) -> None:
         f" {format_time(proposal['until'])}."
     )
     if proposal["yours"]:
-        file = quote_for_shell(get_proposal_path(hand.home, bytes.fromhex(proposal["draft"])))
+        file = quote_for_shell(get_proposal_path(signing.home, bytes.fromhex(proposal["draft"])))
         out.print(f"To review it:   comity coalition show {file}")
-        out.print(f"To sign it:     comity coalition sign {file} --home {hand.home.quoted_path}")
+        out.print(f"To sign it:     comity coalition sign {file} --home {signing.home.quoted_path}")
         out.print(
-            f"To decline it:  comity coalition withdraw {proposal['draft'][:16]} --home {hand.home.quoted_path}"
+            f"To decline it:  comity coalition withdraw {proposal['draft'][:16]} --home {signing.home.quoted_path}"
         )

@@ -51,36 +51,33 @@ from comity.protocol.errors import ConfigError
 
 FILE_WAIT_S: Final = 30.0
 """The node writes the file of a proposal in a task of its own, a moment after the proposal has arrived."""
-LOOK_EVERY_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 
 
 def sign_file_or_proposal(
-    at: SigningOptions, named: Path, days: int, out: Path | None, expect_key: str, *, yes: bool
+    at: SigningOptions, target: Path, days: int, out: Path | None, expect_key: str, *, yes: bool
 ) -> None:
     """Sign a coalition file, or an open proposal that is named by its id or by the organization that it admits."""
-    is_name = not named.exists() and named.suffix != ".toml" and len(named.parts) == 1
-    file, newcomer = _find_proposal(at, named.name.lower()) if is_name else (named, "")
-    if expect_key and not newcomer:
+    is_name = not target.exists() and target.suffix != ".toml" and len(target.parts) == 1
+    file, invitee = _find_proposal(at, target.name.lower()) if is_name else (target, "")
+    if expect_key and not invitee:
         raise ConfigError("--expect-key requires the invitee's domain as the argument instead of a file.")
-    if not newcomer or (yes and not expect_key):
+    if not invitee or (yes and not expect_key):
         sign_file(at, file, days, out, yes=yes)
         return
-    expected, keys = parse_expected_key(at, expect_key), _get_member_keys(read_coalition_file(file), newcomer)
+    expected, keys = parse_expected_key(at, expect_key), _get_member_keys(read_coalition_file(file), invitee)
     # A second key could be the inviter's own.
     for key in keys:
         if not key.value.hex().startswith(expected):
             raise ConfigError(
-                f"The key for {newcomer} is {key.value.hex()}, which does not match --expect-key. Nothing"
+                f"The key for {invitee} is {key.value.hex()}, which does not match --expect-key. Nothing"
                 " was signed."
             )
     lines = [
-        (
-            f"Ask {newcomer} to read you their key over a separate channel, such as a phone call. It must"
-            " match:"
-        )
+        (f"Ask {invitee} to read you their key over a separate channel, such as a phone call. It must match:")
     ]
     lines += [
-        *(format_key_line(newcomer, key) for key in keys),
+        *(format_key_line(invitee, key) for key in keys),
         "Do the keys match, and do you want to sign this draft?",
     ]
     sign_file(at, file, days, out, yes=bool(expected), question="\n".join(lines))
@@ -99,16 +96,18 @@ def _find_proposal(at: SigningOptions, name: str) -> tuple[Path, str]:
     Raises:
         ConfigError: there is none, or several; or the newcomer's name would stand for further changes.
     """
-    hand = at.load_signing_context()
+    signing = at.load_signing_context()
     matches: list[tuple[Path, EpochProposal]] = []
-    for home, belonging in (list_all_coalitions(hand.home) if hand.home.config.exists() else {}).items():
-        if at.coalition and home != hand.home:
+    for home, membership in (
+        list_all_coalitions(signing.home) if signing.home.config.exists() else {}
+    ).items():
+        if at.coalition and home != signing.home:
             continue
         # A coalition that is out, or a node that is stopped, has no proposal to sign.
         with suppress(NodeError):
             matches += [
                 (get_proposal_path(home, bytes.fromhex(entry["draft"])), entry)
-                for entry in replace(hand, home=home, asks=belonging.coalition)
+                for entry in replace(signing, home=home, asks=membership.coalition)
                 .create_reader_client()
                 .list_proposals()
                 if (is_record_id_prefix(name[:63]) and entry["draft"].startswith(name))
@@ -125,9 +124,9 @@ def _find_proposal(at: SigningOptions, name: str) -> tuple[Path, str]:
         files = ", ".join(quote_for_shell(file) for file, _ in matches)
         raise ConfigError(f"{name} matches {len(matches)} proposals. Specify one of these files: {files}")
     ((file, proposal),) = matches
-    ends = time.monotonic() + FILE_WAIT_S
-    while not file.exists() and time.monotonic() < ends:
-        time.sleep(LOOK_EVERY_S)
+    deadline = time.monotonic() + FILE_WAIT_S
+    while not file.exists() and time.monotonic() < deadline:
+        time.sleep(POLL_INTERVAL_S)
     if name not in get_joining_members(proposal):
         return file, ""
     # A raised quorum ends by itself when the number of members changes.
@@ -149,49 +148,51 @@ def sign_file(
     yes: bool,
     question: str = "Sign this draft?",
 ) -> None:
-    hand = at.load_signing_context()
-    require_proposal_file(hand, file)
-    before = read_coalition_file(file)
-    hand = hand.with_coalition(before.coalition)
-    get_running_command().home = hand.home
+    signing = at.load_signing_context()
+    require_proposal_file(signing, file)
+    original = read_coalition_file(file)
+    signing = signing.with_coalition(original.coalition)
+    get_running_command().home = signing.home
     with prefix_errors_with_path(file):
-        verify_coalition_file(before)
-        require_author_signature(before)
-        require_unique_coalition_name(hand.home, before)
-        require_open_draft(hand, before, "sign")
-        changes = list_draft_changes(before)
-        _require_rules_in_file(before)
-    effects = describe_draft_consequences(hand, before)
+        verify_coalition_file(original)
+        require_author_signature(original)
+        require_unique_coalition_name(signing.home, original)
+        require_open_draft(signing, original, "sign")
+        changes = list_draft_changes(original)
+        _require_rules_in_file(original)
+    effects = describe_draft_consequences(signing, original)
     if not at.as_json:
-        _print_draft_for_review(Console(), before, changes, hand, effects)
-    if before.draft is not None and not yes and at.is_interactive:
-        require_confirmation(question, afresh=True)
-    author = hand.load_organization_identity(at.organization_key, before.coalition)
+        _print_draft_for_review(Console(), original, changes, signing, effects)
+    if original.draft is not None and not yes and at.is_interactive:
+        require_confirmation(question, flush_input=True)
+    identity = signing.load_organization_identity(at.organization_key, original.coalition)
     with prefix_errors_with_path(file):
-        signed = sign_draft(before, author, read_card(hand.home.card), now(), days=days)
-        record_signed_draft(hand.home, author.member, before.draft, file=out or file)
+        signed = sign_draft(original, identity, read_card(signing.home.card), now(), days=days)
+        record_signed_draft(signing.home, identity.member, original.draft, file=out or file)
         # A file that would not verify is never written: the members would be left without one.
         value = summarize_coalition_status(signed) | {
             "file": str(out or file),
             "changes": changes,
             "consequences": effects,
-            "changed": signed != before,
-            "warnings": check_epoch_policies(before) + lint_epoch_rules(before),
+            "changed": signed != original,
+            "warnings": check_epoch_policies(original) + lint_epoch_rules(original),
         }
     write_coalition_file(out or file, signed)
-    is_proposed = before.draft is not None and get_proposal_path(hand.home, before.draft.id).exists()
-    value["node_told"] = (value["ballot"] or is_proposed) and _submit_signature(hand, signed)
+    is_proposed = original.draft is not None and get_proposal_path(signing.home, original.draft.id).exists()
+    value["node_told"] = (value["ballot"] or is_proposed) and _submit_signature(signing, signed)
 
-    print_output(value, at.as_json, lambda console: _print_signing_result(console, value, before, hand))
+    print_output(value, at.as_json, lambda console: _print_signing_result(console, value, original, signing))
 
 
-def _print_signing_result(console: Console, value: Any, before: CoalitionFile, hand: SigningContext) -> None:
+def _print_signing_result(
+    console: Console, value: Any, original: CoalitionFile, signing: SigningContext
+) -> None:
     print_coalition_status(console, value)
     if value["node_told"]:
         console.print("The running node has received your signature and will send it to the other members.")
-    if before.draft is not None:
+    if original.draft is not None:
         if not value["changed"]:
-            signed = f"{hand.read_config().member} has already signed epoch {before.draft.header.number}"
+            signed = f"{signing.read_config().member} has already signed epoch {original.draft.header.number}"
             console.print(f"Nothing changed, because {signed}.")
     elif value["changed"]:
         console.print(
@@ -199,12 +200,12 @@ def _print_signing_result(console: Console, value: Any, before: CoalitionFile, h
         )
         console.print(
             "Next, install the updated file:",
-            f"  comity coalition join {value['file']} --home {hand.home.quoted_path}",
+            f"  comity coalition join {value['file']} --home {signing.home.quoted_path}",
         )
-        if hand.home.has_multiple_coalitions:
+        if signing.home.has_multiple_coalitions:
             console.print(
                 "To also renew the certificate in your other coalitions, run:",
-                f"  comity coalition sign --home {hand.home.quoted_path}",
+                f"  comity coalition sign --home {signing.home.quoted_path}",
             )
         console.print("Then restart the node.")
     else:
@@ -214,20 +215,20 @@ def _print_signing_result(console: Console, value: Any, before: CoalitionFile, h
         console.print(f"Nothing changed. {done}.")
 
 
-def _submit_signature(hand: SigningContext, file: CoalitionFile) -> bool:
+def _submit_signature(signing: SigningContext, file: CoalitionFile) -> bool:
     """Give the signature to the running node. Return whether it has it."""
-    if not hand.home.coalition.exists():
+    if not signing.home.coalition.exists():
         return False
     newest = file.latest_epoch_or_draft
     try:
-        hand.wait_for_node_startup()
-        submit_draft(hand, file)
+        signing.wait_for_node_startup()
+        submit_draft(signing, file)
     except NodeError:
         # The node reads the folder `proposals`, too. With the last signature, the epoch may be in force already.
         with suppress(NodeError):
             return (
                 newest is not None
-                and hand.create_reader_client().get_coalition()["epoch_id"] == newest.id.hex()
+                and signing.create_reader_client().get_coalition()["epoch_id"] == newest.id.hex()
             )
         return False
     return True
@@ -247,42 +248,42 @@ def _print_draft_for_review(
     console: Console,
     file: CoalitionFile,
     changes: list[dict[str, Any]],
-    hand: SigningContext,
+    signing: SigningContext,
     effects: list[str],
 ) -> None:
     """Print what is about to be signed: all rules for a new member, otherwise what changes in them."""
     if file.draft is None:
         return
-    if hand.read_config().member not in file.current_members:
+    if signing.read_config().member not in file.current_members:
         print_epoch_rules(console, summarize_epoch(file, file.draft))
     if file.epochs:
         print_draft_changes(console, changes, len(file.epochs) - 1)
-    for sentence in effects:
-        console.print(sentence)
+    for effect in effects:
+        console.print(effect)
     print_coalition_warnings(console, check_epoch_policies(file))
     print_coalition_warnings(console, lint_epoch_rules(file), RULE_WARNINGS_MAX)
     warn_if_draft_is_old(console, file.draft)
     console.print("")
 
 
-def undo_unsent_signature(at: SigningOptions, named: Path, *, yes: bool) -> None:
+def undo_unsent_signature(at: SigningOptions, target: Path, *, yes: bool) -> None:
     """Delete a signed file that was never sent, and forget its signature. `named` is the file, or the draft's id."""
-    hand = at.load_signing_context()
-    member = hand.read_config().member
-    is_id = is_record_id_prefix(str(named)[:63]) and not named.exists()
-    draft, files = find_unsent_signature(hand.home, member, str(named) if is_id else named)
-    claim = (
+    signing = at.load_signing_context()
+    member = signing.read_config().member
+    is_id = is_record_id_prefix(str(target)[:63]) and not target.exists()
+    draft, files = find_unsent_signature(signing.home, member, str(target) if is_id else target)
+    safety_condition = (
         "no signed copy has left this machine and no other copy exists. If a copy does exist and all"
         " members sign both drafts, the coalition will split in two"
     )
     if not yes and not at.is_interactive:
         raise ConfigError(
             "Nothing was changed, because withdrawing a signature requires confirmation. Rerun the command"
-            f" with --yes only if {claim}."
+            f" with --yes only if {safety_condition}."
         )
     if not yes:
-        require_confirmation(f"Continue only if {claim}. Withdraw the signature?")
-    undo_signature(hand.home, draft, files)
+        require_confirmation(f"Continue only if {safety_condition}. Withdraw the signature?")
+    undo_signature(signing.home, draft, files)
     deleted = f" and deleted {', '.join(map(str, files))}" if files else ""
     line = f"Withdrew your signature from draft {draft[:16]}{deleted}. You can now sign a different draft."
     show_lines({"draft": draft, "deleted": list(map(str, files))}, at.as_json, line)

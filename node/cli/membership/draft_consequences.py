@@ -17,26 +17,26 @@ from comity.node.coalition.fault_tolerance import describe_fault_tolerance
 from comity.node.coalition.memberships import list_active_memberships
 from comity.node.signing.context import SigningContext
 from comity.protocol.bodies.governance import Epoch
-from comity.protocol.decision_inputs.editions import CHANGES, select_engine
+from comity.protocol.decision_inputs.editions import UPGRADE_NOTES, select_engine
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.name_escaping import unescape_asset_names
 
-ALL_RECORDS: Final = (
+ALL_RECORDS_WARNING: Final = (
     "This is your organization's single-member coalition. Any partner you admit can access all of its"
     " records, including past ones, which reveal the names, columns, and sizes of your internal assets and"
     " who wrote them. This cannot be undone. Instead, create a second coalition with the partner: comity"
     " coalition new"
 )
-_STAY: Final = (
+_VERSIONS_REMAIN_VALID: Final = (
     "Its existing asset versions remain valid, and bundles that contain them can still be verified."
 )
 
 
-def describe_draft_consequences(hand: SigningContext, file: CoalitionFile) -> list[str]:
+def describe_draft_consequences(signing: SigningContext, file: CoalitionFile) -> list[str]:
     """The sentences to read before one signs the draft in a file."""
     if file.draft is None or not file.epochs:
-        return describe_newly_shared_assets(hand, file)
+        return describe_newly_shared_assets(signing, file)
     before, after = decode_epoch(file.epochs[-1]), decode_epoch(file.draft)
     lines = [
         (
@@ -59,30 +59,34 @@ def describe_draft_consequences(hand: SigningContext, file: CoalitionFile) -> li
         lines.append(
             "First install this version of Comity on all nodes. Older nodes cannot vote under the new rules."
         )
-    elif renewals := _describe_removed_key_effects(hand, file, before, after):
+    elif renewals := _describe_removed_key_effects(signing, file, before, after):
         lines += ["No nodes need to be upgraded.", *renewals]
     else:
         lines.append("No nodes need to be upgraded or restarted.")
     if after.engines != before.engines:
         lines += _describe_edition_changes(before, after)
-    if len(before.members) == 1 < len(after.members) and before.members[0].id == hand.read_config().member:
+    if len(before.members) == 1 < len(after.members) and before.members[0].id == signing.read_config().member:
         lines.append(
             "The new members will be able to read these rules and all records, and will vote on every step"
             " that the rules cover. To keep your assets internal, create a separate coalition with them"
             " instead: comity coalition new"
         )
-    lines += describe_newly_shared_assets(hand, file)
-    staying = {member.id for member in after.members}
-    leaving = [member for member in file.current_members if member not in staying]
-    return lines + [sentence for member in leaving for sentence in _describe_departure_effects(hand, member)]
+    lines += describe_newly_shared_assets(signing, file)
+    remaining_members = {member.id for member in after.members}
+    departing_members = [member for member in file.current_members if member not in remaining_members]
+    return lines + [
+        effect for member in departing_members for effect in _describe_departure_effects(signing, member)
+    ]
 
 
 def _describe_edition_changes(before: Epoch, after: Epoch) -> list[str]:
     old, new = (select_engine(epoch.engines, ENGINES)[1] for epoch in (before, after))
-    return [change for edition, changes in CHANGES.items() if old < edition <= new for change in changes]
+    return [
+        change for edition, changes in UPGRADE_NOTES.items() if old < edition <= new for change in changes
+    ]
 
 
-def describe_newly_shared_assets(hand: SigningContext, file: CoalitionFile) -> list[str]:
+def describe_newly_shared_assets(signing: SigningContext, file: CoalitionFile) -> list[str]:
     """A sentence about internal assets that partners would decide on under the draft in a file."""
 
     def is_governed(epoch: SignedRecord, asset: str) -> bool:
@@ -91,17 +95,19 @@ def describe_newly_shared_assets(hand: SigningContext, file: CoalitionFile) -> l
     if file.draft is None or len(file.members) == 1:
         return []
     try:
-        own = [e.file.coalition for e in list_active_memberships(hand.home) if len(e.file.members) == 1]
-        asked = [
-            hand.with_coalition(e)
+        own_coalitions = [
+            e.file.coalition for e in list_active_memberships(signing.home) if len(e.file.members) == 1
+        ]
+        intent_lists = [
+            signing.with_coalition(e)
             .create_reader_client()
             .get_list_page("intents", ListFilter(limit=LIMIT_MAX))
             .rows
-            for e in own
+            for e in own_coalitions
         ]
     except (NodeError, ConfigError):
         return []
-    assets = sorted({output["asset"] for rows in asked for row in rows for output in row["assets"]})
+    assets = sorted({output["asset"] for rows in intent_lists for row in rows for output in row["assets"]})
     new = [
         a
         for a in assets
@@ -112,18 +118,18 @@ def describe_newly_shared_assets(hand: SigningContext, file: CoalitionFile) -> l
 
 
 def _describe_removed_key_effects(
-    hand: SigningContext, file: CoalitionFile, before: Epoch, after: Epoch
+    signing: SigningContext, file: CoalitionFile, before: Epoch, after: Epoch
 ) -> list[str]:
     """The effects on votes, if the draft drops the key that certified a node."""
-    had = {member.id: set(member.keys) for member in before.members}
+    previous_keys = {member.id: set(member.keys) for member in before.members}
     certified = {
         (record.header.member, record.header.key) for record in file.get_records_by_kind("node_certificate")
     }
     lines: list[str] = []
     for member in after.members:
-        if not had.get(member.id, set()) - set(member.keys):
+        if not previous_keys.get(member.id, set()) - set(member.keys):
             continue
-        if member.id != hand.read_config().member:
+        if member.id != signing.read_config().member:
             lines.append(
                 f"{member.id} is removing a key. If that key signed its node's certificate, the node's votes"
                 f" will be ignored until {member.id} runs `comity key renew` and restarts the node."
@@ -134,7 +140,7 @@ def _describe_removed_key_effects(
                 " renew` and restart the node. In the meantime, the coalition will treat your node as"
                 " offline."
             )
-            if had[member.id].intersection(member.keys):
+            if previous_keys[member.id].intersection(member.keys):
                 lines.append(
                     "To avoid missing any votes, renew the node's key and restart it before you propose the"
                     " draft. Use an organization key that you are keeping: comity key renew"
@@ -143,13 +149,13 @@ def _describe_removed_key_effects(
     return lines
 
 
-def _describe_departure_effects(hand: SigningContext, member: str) -> list[str]:
+def _describe_departure_effects(signing: SigningContext, member: str) -> list[str]:
     """The effects on the data, the consent, the credentials and the open intents of a member that leaves."""
     try:
-        known: Any = hand.create_reader_client().get_departure_impact(member)
+        impact: Any = signing.create_reader_client().get_departure_impact(member)
     except NodeError as exc:
         return [
-            f"{member} will no longer be able to write new asset versions. {_STAY}",
+            f"{member} will no longer be able to write new asset versions. {_VERSIONS_REMAIN_VALID}",
             (
                 f"Credentials issued by {member} will become invalid, and members will no longer vote on its"
                 " intents."
@@ -160,31 +166,31 @@ def _describe_departure_effects(hand: SigningContext, member: str) -> list[str]:
             ),
         ]
     lines = [
-        f"{member} writes {format_count(known['assets'], 'asset')} known to this node. {_STAY}",
+        f"{member} writes {format_count(impact['assets'], 'asset')} known to this node. {_VERSIONS_REMAIN_VALID}",
         (
-            f"Its {format_count(known['credentials'], 'active credential')} will become invalid, and members will"
+            f"Its {format_count(impact['credentials'], 'active credential')} will become invalid, and members will"
             " no longer vote on its intents."
         ),
     ]
-    if known["shared"]:
-        more = known["shared"] - len(known["shared_first"])
-        first = ", ".join((*known["shared_first"], *((f"{more} more",) if more else ())))
-        if member == hand.read_config().member:
+    if impact["shared"]:
+        more = impact["shared"] - len(impact["shared_first"])
+        first = ", ".join((*impact["shared_first"], *((f"{more} more",) if more else ())))
+        if member == signing.read_config().member:
             lines.append(
-                f"Your consent is required to use {format_count(known['shared'], 'asset')} written by other"
+                f"Your consent is required to use {format_count(impact['shared'], 'asset')} written by other"
                 f" members: {first}. After you leave, no one can read the current versions, regardless of"
                 " any consent you gave earlier. Before leaving, waive your consent right with `comity"
                 " waive`."
             )
             return lines
         lines.append(
-            f"Its consent is required to use {known['shared']} of your assets: {first}. After it leaves, no"
+            f"Its consent is required to use {impact['shared']} of your assets: {first}. After it leaves, no"
             " one can read the current versions, regardless of any consent it gave earlier. Ask it to waive"
             " its consent right first with `comity waive`, or rematerialize those assets without its data."
         )
-    if known["intents"]:
+    if impact["intents"]:
         lines.append(
-            f"Consent from {member} is required for the inputs of {known['intents']} of your open intents."
+            f"Consent from {member} is required for the inputs of {impact['intents']} of your open intents."
             " These intents cannot be decided while it is not a member. Your node withdraws such an intent"
             " when one of its inputs has a newer version."
         )

@@ -8,11 +8,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from comity.attestation.bundles.engine_ids import NEWEST, compute_engine_id
+from comity.attestation.bundles.engine_ids import NEWEST_EDITION, compute_engine_id
 from comity.node.cli.membership import invitation_steps as steps
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import join_messages, print_warnings
-from comity.node.client.export_schemas import REVIEW
+from comity.node.client.export_schemas import REVIEW_COMMAND
 from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER
 from comity.node.coalition import epoch_signing as drafts
 from comity.node.coalition.fault_tolerance import describe_pooling_availability
@@ -46,7 +46,7 @@ class NewCoalitionSpec:
     """The texts of the rules, if Comity has proposed them."""
     fallback: NewCoalitionSpec | None = None
     """The open rules for founders that cannot judge these closed ones, if the inviter has not asked for either."""
-    edition: Edition = NEWEST
+    edition: Edition = NEWEST_EDITION
 
     @classmethod
     def from_options(
@@ -85,17 +85,22 @@ class NewCoalitionSpec:
             classes = read_taxonomy(taxonomy or folder / TAXONOMY_FILE)
             sources = read_policies(policies or [folder / POLICY_FILE])
         names = [entry.name for entry in classes.classes]
-        doubts = (doubt for source in sources for doubt in lint_pooled_tables(source.policy, (), (), names))
-        if (doubt := next(doubts, None)) is not None:
+        table_warnings = (
+            table_warning
+            for source in sources
+            for table_warning in lint_pooled_tables(source.policy, (), (), names)
+        )
+        if (table_warning := next(table_warnings, None)) is not None:
             raise ConfigError(
                 "No one would be able to approve a site's response:"
-                f" {join_messages([doubt.message, doubt.hint])}"
+                f" {join_messages([table_warning.message, table_warning.hint])}"
             )
         drafts.compute_policy_digests(sources)
         require_supported_policies(sources, [compute_engine_id()])
         warnings = lint_policies(sources, classes, None) if policies else []
         print_warnings(
-            [f"{note['file']}:{note['line']}: {note['message']}" for note in warnings], strict=False
+            [f"{warning['file']}:{warning['line']}: {warning['message']}" for warning in warnings],
+            strict=False,
         )
         if taxonomy is not None:
             del files[TAXONOMY_FILE]
@@ -117,38 +122,47 @@ class NewCoalitionSpec:
         Raises:
             ConfigError: a newcomer cannot judge the rules that the inviter has asked for.
         """
-        edition = Edition(min(NEWEST, *editions.values()))
+        edition = Edition(min(NEWEST_EDITION, *editions.values()))
         chosen = self
-        if edition < NEWEST:
-            older = ", ".join(member for member, newest in editions.items() if newest < NEWEST)
+        if edition < NEWEST_EDITION:
+            outdated_members = ", ".join(
+                member for member, newest in editions.items() if newest < NEWEST_EDITION
+            )
             chosen = replace(self.fallback or self, edition=edition)
             try:
                 require_supported_policies(chosen.policies, [compute_engine_id(edition)])
             except ConfigError as exc:
                 raise ConfigError(
-                    f"The coalition was not created, because the older version of Comity used by {older}"
+                    f"The coalition was not created, because the older version of Comity used by {outdated_members}"
                     " does not support closed exports. Ask them to upgrade, and then invite them again."
                     " Alternatively, use --open, or a policy that has no `closed` or `keep` settings and no"
                     " lists directly under [column_classes]."
                 ) from exc
-            later = "After they upgrade, run `comity coalition upgrade`."
+            upgrade_hint = "After they upgrade, run `comity coalition upgrade`."
             print_warnings(
-                [(f"The older version of Comity used by {older} does not support closed exports. {later}")],
+                [
+                    (
+                        f"The older version of Comity used by {outdated_members} does not support closed"
+                        f" exports. {upgrade_hint}"
+                    )
+                ],
                 strict=False,
             )
         chosen._print_export_mode(at)  # noqa: SLF001  a copy
         return chosen
 
     def _print_export_mode(self, at: SigningOptions) -> None:
-        review = f"{REVIEW} --coalition {quote_for_shell(self.name)}"
+        review = f"{REVIEW_COMMAND} --coalition {quote_for_shell(self.name)}"
         closed = sorted({name for source in self.policies for name in source.policy.closed})
-        is_listed = any(rule.export is not None for source in self.policies for rule in source.policy.assets)
+        has_allowlist = any(
+            rule.export is not None for source in self.policies for rule in source.policy.assets
+        )
         if closed:
             steps.print_unless_json(
                 at,
                 f"Exports are closed: assets with the class {' or '.join(closed)} store only allowlisted"
                 " columns.",
-                f"To allowlist {'more columns' if is_listed else 'columns'}, the member that writes the"
+                f"To allowlist {'more columns' if has_allowlist else 'columns'}, the member that writes the"
                 f" asset must run it once and then run: {review}",
             )
         elif RULES_FILE in self.files:
@@ -164,8 +178,8 @@ class NewCoalitionSpec:
         if not (self.files and is_safe_folder_name(self.name)):
             return
         # An asker needs no project, and has no other copy of the terms to edit.
-        has_place = folder.with_name(POLICY_FILE).is_file() or self.policies[0].policy.tables
-        if folder.exists() or not has_place:
+        should_save = folder.with_name(POLICY_FILE).is_file() or self.policies[0].policy.tables
+        if folder.exists() or not should_save:
             return
         # The coalition is founded, whether the project can be written or not.
         with suppress(ConfigError):

@@ -32,7 +32,7 @@ from comity.node.coalition.invitation_fingerprint import (
     format_fingerprint,
 )
 from comity.node.maintenance.joining import JoinResult, join_coalition
-from comity.node.maintenance.new_coalition import AUTOMATION
+from comity.node.maintenance.new_coalition import AUTOMATION_SUBJECT
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.address import is_local
 from comity.node.signing.context import SigningContext
@@ -47,15 +47,15 @@ def print_unless_json(at: SigningOptions, *lines: str) -> None:
         Console().print(*lines)
 
 
-def parse_expected_key(at: SigningOptions, typed: str) -> str:
+def parse_expected_key(at: SigningOptions, option_value: str) -> str:
     """The checked digits of `--expect-key`. They may be empty only if a person at the terminal compares the keys."""
-    digits = "".join(typed.split()).lower()
-    if not typed and not at.is_interactive:
+    digits = "".join(option_value.split()).lower()
+    if not option_value and not at.is_interactive:
         raise ConfigError(
             "Nothing was signed, because the keys cannot be confirmed interactively. Run the command in a"
             " terminal without --json, or pass the other organization's key with --expect-key."
         )
-    if typed and not re.fullmatch(rf"[0-9a-f]{{{FINGERPRINT_DIGITS_MIN},}}", digits):
+    if option_value and not re.fullmatch(rf"[0-9a-f]{{{FINGERPRINT_DIGITS_MIN},}}", digits):
         raise ConfigError(
             f"--expect-key requires at least the first {FINGERPRINT_DIGITS_MIN} hex digits of the key."
         )
@@ -68,7 +68,7 @@ def format_key_line(member: str, key: PublicKey) -> str:
 
 
 def confirm_partner_key(at: SigningOptions, own: Card, other: Card, expected: str, question: str) -> None:
-    """Show both keys. Raise `Refused` unless the other begins with `expected`; if that is empty, ask the person."""
+    """Show both keys. Raise `RequestRefusedError` unless the other begins with `expected`; if that is empty, ask the person."""
     print_unless_json(
         at,
         "Organization keys (yours is listed first):",
@@ -93,27 +93,27 @@ def confirm_partner_key(at: SigningOptions, own: Card, other: Card, expected: st
             )
 
 
-def parse_expected_fingerprint(at: SigningOptions, typed: str | None, expect_key: str) -> bytes | None:
+def parse_expected_fingerprint(at: SigningOptions, option_value: str | None, expect_key: str) -> bytes | None:
     """The checked value of `--fingerprint`. It may be None only if a person at the terminal compares it."""
-    source = (
+    hint = (
         "To compute the fingerprint from all founding members' card files, run `comity coalition"
         " fingerprint`."
     )
     if expect_key:
         raise ConfigError(
             "--expect-key verifies only one key, but an invitation created with --member requires verifying"
-            f" all keys. Use --fingerprint instead. {source}"
+            f" all keys. Use --fingerprint instead. {hint}"
         )
-    if typed is None:
+    if option_value is None:
         if at.is_interactive:
             return None
         raise ConfigError(
             "Nothing was signed, because the fingerprint cannot be confirmed interactively. Run the command"
-            f" in a terminal without --json, or pass --fingerprint. {source}"
+            f" in a terminal without --json, or pass --fingerprint. {hint}"
         )
-    digits = "".join(typed.split()).lower()
+    digits = "".join(option_value.split()).lower()
     if not re.fullmatch(rf"[0-9a-f]{{{FINGERPRINT_DIGITS}}}", digits):
-        raise ConfigError(f"--fingerprint requires all {FINGERPRINT_DIGITS} hex digits. {source}")
+        raise ConfigError(f"--fingerprint requires all {FINGERPRINT_DIGITS} hex digits. {hint}")
     return bytes.fromhex(digits)
 
 
@@ -132,7 +132,7 @@ def print_founders(at: SigningOptions, members: Sequence[Member]) -> bytes:
 
 
 def confirm_fingerprint(fingerprint: bytes, expected: bytes | None, question: str) -> None:
-    """Raise `Refused` unless the founders' fingerprint equals `expected`; if that is None, ask the person."""
+    """Raise `RequestRefusedError` unless the founders' fingerprint equals `expected`; if that is None, ask the person."""
     if expected is None:
         if not flush_and_confirm(
             f"Does every founding member see {format_fingerprint(fingerprint)}, and {question}?"
@@ -152,91 +152,101 @@ def confirm_fingerprint(fingerprint: bytes, expected: bytes | None, question: st
         )
 
 
-def build_own_card(hand: SigningContext, key: PublicKey, others: Sequence[str]) -> Card:
+def build_own_card(signing: SigningContext, key: PublicKey, other_addresses: Sequence[str]) -> Card:
     """The card with which this node enters a coalition. Loopback addresses stay only if `others` are such, too.
 
     Raises:
         ConfigError: `key`, which signs, is not the one on the card.
     """
-    card = read_card(hand.home.card)
+    card = read_card(signing.home.card)
     if key != card.organization_key:
         raise ConfigError(
-            f"The signing key does not match the organization key in {hand.home.card}. Specify the matching"
+            f"The signing key does not match the organization key in {signing.home.card}. Specify the matching"
             " key with --organization-key."
         )
-    is_near = all(map(is_local, others))
-    return replace(card, addresses=tuple(place for place in card.addresses if is_near or not is_local(place)))
+    are_others_local = all(map(is_local, other_addresses))
+    return replace(
+        card,
+        addresses=tuple(address for address in card.addresses if are_others_local or not is_local(address)),
+    )
 
 
-def list_issuable_classes(member: str, taxonomy: Taxonomy | None, wanted: str) -> Sequence[str]:
+def list_issuable_classes(member: str, taxonomy: Taxonomy | None, requested_class: str) -> Sequence[str]:
     """The classes of authority that a member may issue. `wanted`, from `--automation`, must be empty or among them."""
     classes = [c.name for c in (taxonomy.classes if taxonomy else ()) if not c.issuers or member in c.issuers]
-    if wanted and wanted not in classes:
+    if requested_class and requested_class not in classes:
         raise ConfigError(
-            f"--automation: {member} is not allowed to issue the authority class {wanted} in this coalition."
+            f"--automation: {member} is not allowed to issue the authority class {requested_class} in this coalition."
             f" Allowed classes: {', '.join(classes) or 'none'}."
         )
     return classes
 
 
-def join_with_file(hand: SigningContext, file: CoalitionFile) -> JoinResult:
+def join_with_file(signing: SigningContext, file: CoalitionFile) -> JoinResult:
     """Join with a file, as `comity coalition join FILE` does."""
-    with TemporaryDirectory(dir=hand.home.invitations) as folder:
+    with TemporaryDirectory(dir=signing.home.invitations) as folder:
         write_coalition_file(path := Path(folder) / "coalition.toml", file)
-        return join_coalition(hand, path, None)
+        return join_coalition(signing, path, None)
 
 
-def finish_joining(at: SigningOptions, hand: SigningContext, joined: JoinResult, automation: str) -> None:
+def finish_joining(
+    at: SigningOptions, signing: SigningContext, join_result: JoinResult, automation: str
+) -> None:
     """Say that the organization has joined, and offer the credential for automation."""
-    file, member = joined.file, hand.read_config().member
-    hand = hand.with_coalition(file.coalition)
-    get_running_command().home = hand.home
+    file, member = join_result.file, signing.read_config().member
+    signing = signing.with_coalition(file.coalition)
+    get_running_command().home = signing.home
     value: dict[str, Any] = summarize_coalition_status(file) | {
         "stage": "joined",
         "credential": "",
-        "home": str(hand.home.path),
+        "home": str(signing.home.path),
     }
-    value |= {"roots": str(hand.home.roots), "node_told": joined.told, "node_problem": joined.problem}
+    value |= {
+        "roots": str(signing.home.roots),
+        "node_told": join_result.is_sent_to_node,
+        "node_problem": join_result.problem,
+    }
     print_unless_json(
         at,
         f"You are now a member of {file.name} (members: {', '.join(file.current_members)})."
         f" {value['tolerance'].capitalize()}.",
     )
-    if joined.problem:
+    if join_result.problem:
         print_unless_json(
-            at, f"Restart the node, because it could not load the coalition while running: {joined.problem}"
+            at,
+            f"Restart the node, because it could not load the coalition while running: {join_result.problem}",
         )
-    elif joined.told:
+    elif join_result.is_sent_to_node:
         print_unless_json(at, "The running node has loaded the coalition.")
     else:
         print_unless_json(
-            at, f"Next, start the node: comity node start --detach --home {hand.home.quoted_path}"
+            at, f"Next, start the node: comity node start --detach --home {signing.home.quoted_path}"
         )
-    proposed = automation or next(
+    authority_class = automation or next(
         iter(list_issuable_classes(member, get_epoch_taxonomy(file, file.epochs[-1]), "")), ""
     )
-    later = (
+    issue_command = (
         f"comity credential issue --coalition {quote_for_shell(file.name)} --kind automation --node-key"
-        f" --subject {AUTOMATION}"
-        f" --class {proposed or 'CLASS'}"
+        f" --subject {AUTOMATION_SUBJECT}"
+        f" --class {authority_class or 'CLASS'}"
     )
     question = (
         "Your pipelines need a credential in this coalition. Issue one to this node with the authority"
-        f" class {proposed}?"
+        f" class {authority_class}?"
     )
-    if automation or (proposed and at.is_interactive and typer.confirm(question, default=True)):
+    if automation or (authority_class and at.is_interactive and typer.confirm(question, default=True)):
         try:
-            value["credential"] = _issue_automation_credential(at, hand, proposed)
+            value["credential"] = _issue_automation_credential(at, signing, authority_class)
         except ComityError as exc:
             code, message, _ = describe_error(exc)
             raise RequestRefusedError(
                 code,
                 f"You joined the coalition, but the credential could not be issued: {message}",
-                hint=later,
+                hint=issue_command,
             ) from exc
     else:
         print_unless_json(
-            at, "Your pipelines need a credential in this coalition. To issue one, run:", f"  {later}"
+            at, "Your pipelines need a credential in this coalition. To issue one, run:", f"  {issue_command}"
         )
     for policy in get_epoch_policies(file, file.epochs[-1]).values():
         for terms in policy.tables:
@@ -249,18 +259,18 @@ def finish_joining(at: SigningOptions, hand: SigningContext, joined: JoinResult,
         print_json(value)
 
 
-def _issue_automation_credential(at: SigningOptions, hand: SigningContext, authority_class: str) -> str:
-    options = CredentialOptions(AUTOMATION, "automation", (authority_class,), node_key=True)
-    record, body = sign_credential(hand, options, organization_key=at.organization_key)
+def _issue_automation_credential(at: SigningOptions, signing: SigningContext, authority_class: str) -> str:
+    options = CredentialOptions(AUTOMATION_SUBJECT, "automation", (authority_class,), node_key=True)
+    record, body = sign_credential(signing, options, organization_key=at.organization_key)
     try:
-        hand.wait_for_node_startup()
-        hand.deliver(record, None)
+        signing.wait_for_node_startup()
+        signing.deliver(record, None)
     except NodeNotRunningError:
         # The node reads it from the coalition file when it starts.
-        file = hand.read_coalition_file()
-        join_with_file(hand, replace(file, records=(*file.records, record)))
+        file = signing.read_coalition_file()
+        join_with_file(signing, replace(file, records=(*file.records, record)))
     print_unless_json(
         at,
-        f"Issued credential {record.id.hex()[:16]} to {AUTOMATION}, valid until {format_time(body.not_after)}.",
+        f"Issued credential {record.id.hex()[:16]} to {AUTOMATION_SUBJECT}, valid until {format_time(body.not_after)}.",
     )
     return record.id.hex()

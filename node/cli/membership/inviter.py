@@ -19,7 +19,11 @@ from comity.attestation.authority.signing import compute_key_id, merge_signature
 from comity.attestation.bundles.roots import compute_roots_fingerprint
 from comity.gossip.invitees import derive_invitee_key
 from comity.node.cli.membership import invitation_steps as steps
-from comity.node.cli.membership.coalition_proposals import DAYS, require_open_draft, submit_draft
+from comity.node.cli.membership.coalition_proposals import (
+    DEFAULT_PROPOSAL_DAYS,
+    require_open_draft,
+    submit_draft,
+)
 from comity.node.cli.membership.draft_consequences import describe_draft_consequences
 from comity.node.cli.membership.invitation_rules import NewCoalitionSpec
 from comity.node.cli.terminal.formatting import format_time
@@ -61,7 +65,7 @@ from comity.protocol.limits import FRAME_BYTES_MAX, MEMBERS_MAX
 from comity.protocol.serialization.envelope import Signature, SignedRecord
 from comity.protocol.serialization.identifiers import MemberId, matches_type
 
-LOOK_EVERY_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 """Seconds between two looks at the node's note of the invitation."""
 FILE_BYTES_MAX: Final = FRAME_BYTES_MAX * 7 // 8
 """The coalition file travels in one message, and grows by the draft and its signatures."""
@@ -77,110 +81,124 @@ class _OpenInvitation:
     via: str
 
     def send_draft(
-        self, author: SigningIdentity, own: Card, file: CoalitionFile, draft: SignedRecord
+        self, identity: SigningIdentity, own_card: Card, file: CoalitionFile, draft: SignedRecord
     ) -> None:
         """Give the newcomer the draft, without the inviter's signature."""
-        blank = tuple(replace(signature, value=bytes(len(signature.value))) for signature in draft.signatures)
-        offered = format_coalition_file(replace(file, draft=replace(draft, signatures=blank)))
+        zeroed_signatures = tuple(
+            replace(signature, value=bytes(len(signature.value))) for signature in draft.signatures
+        )
+        file_text = format_coalition_file(replace(file, draft=replace(draft, signatures=zeroed_signatures)))
         self.folder.write(
-            InvitationOffer(SignedCard.from_card(own, author.signer, self.context + draft.id), offered)
+            InvitationOffer(
+                SignedCard.from_card(own_card, identity.signer, self.context + draft.id), file_text
+            )
         )
 
 
 @contextmanager
 def _open_invitation(
-    hand: SigningContext, own: Card, held: CoalitionFile | None, until: int, founder: str | None = None
+    signing: SigningContext,
+    own_card: Card,
+    current: CoalitionFile | None,
+    until: int,
+    founder: str | None = None,
 ) -> Generator[_OpenInvitation]:
     secret = secrets.token_bytes(SECRET_BYTES)
     key = derive_invitee_key(derive_transport_seed(secret))
-    folder = InvitationFolder.from_key(hand.home, key)
+    folder = InvitationFolder.from_key(signing.home, key)
     with folder.acquire_lock():
-        way = hand.create_operator_client().open_invitation(
-            InvitationRequest(key.hex(), until, hand.asks if held else "")
+        route = signing.create_operator_client().open_invitation(
+            InvitationRequest(key.hex(), until, signing.asks if current else "")
         )
         pin = (
-            compute_roots_fingerprint(held.build_roots()) if held else compute_key_id(own.organization_key)
+            compute_roots_fingerprint(current.build_roots())
+            if current
+            else compute_key_id(own_card.organization_key)
         )[:FINGERPRINT_BYTES]
-        via_key, addresses = bytes.fromhex(way["via_key"]) or None, tuple(way["addresses"])
-        code = InvitationCode(own.transport_key, via_key, addresses, pin, until, secret, founder)
-        yield _OpenInvitation(code, folder, key + own.transport_key, way["via"])
+        via_key, addresses = bytes.fromhex(route["via_key"]) or None, tuple(route["addresses"])
+        code = InvitationCode(own_card.transport_key, via_key, addresses, pin, until, secret, founder)
+        yield _OpenInvitation(code, folder, key + own_card.transport_key, route["via"])
 
 
 def run_invitation(
-    at: SigningOptions, founding: NewCoalitionSpec | None, minutes: int, expect_key: str, automation: str
+    at: SigningOptions, new_coalition: NewCoalitionSpec | None, minutes: int, expect_key: str, automation: str
 ) -> None:
     """Print a code, and take the newcomer through to the coalition, or to the proposal that admits it."""
-    hand, expected = at.load_signing_context(), steps.parse_expected_key(at, expect_key)
-    if founding is None:
-        hand = _select_target_coalition(at, hand)
+    signing, expected = at.load_signing_context(), steps.parse_expected_key(at, expect_key)
+    if new_coalition is None:
+        signing = _select_target_coalition(at, signing)
     else:
-        _validate_new_coalition(hand, founding, automation)
-    held = hand.read_coalition_file() if founding is None else None
-    author = hand.load_organization_identity(at.organization_key, held.coalition if held else None)
-    own = _build_inviter_card(hand, author, held)
+        _validate_new_coalition(signing, new_coalition, automation)
+    current = signing.read_coalition_file() if new_coalition is None else None
+    identity = signing.load_organization_identity(at.organization_key, current.coalition if current else None)
+    own_card = _build_inviter_card(signing, identity, current)
     until = now() + 60 * minutes
-    with _open_invitation(hand, own, held, until) as opened:
-        _print_invitation_code(at, opened.code, own, opened.via)
-        _, request = _wait_for_request(at, {"the invitee": opened.folder}, until, to_sign=False)
-        card = request.newcomer.verify(opened.context)
+    with _open_invitation(signing, own_card, current, until) as invitation:
+        _print_invitation_code(at, invitation.code, own_card, invitation.via)
+        _, request = _wait_for_request(at, {"the invitee": invitation.folder}, until, to_sign=False)
+        card = request.newcomer.verify(invitation.context)
         domains = ", ".join(card.namespaces)
         _report_invitee_arrived(
             at, card, f"{card.member} has used the code. It will write assets under {domains}."
         )
-        if founding is not None:
-            founding = founding.adapt_to_invitees(at, {card.member: request.edition})
-        steps.confirm_partner_key(at, own, card, expected, f"do you want to admit {card.member}")
-        file, draft = _draft_and_sign(hand, author, own, [card], founding)
-        _print_draft_warnings(at, hand, file, card.member)
-        opened.send_draft(author, own, file, draft)
-        _, request = _wait_for_request(at, {card.member: opened.folder}, until, to_sign=True)
+        if new_coalition is not None:
+            new_coalition = new_coalition.adapt_to_invitees(at, {card.member: request.edition})
+        steps.confirm_partner_key(at, own_card, card, expected, f"do you want to admit {card.member}")
+        file, draft = _draft_and_sign(signing, identity, own_card, [card], new_coalition)
+        _print_draft_warnings(at, signing, file, card.member)
+        invitation.send_draft(identity, own_card, file, draft)
+        _, request = _wait_for_request(at, {card.member: invitation.folder}, until, to_sign=True)
         file = _add_invitee_signature(file, draft, card, request)
-        if founding is None:
-            _propose_admission(at, hand, file, card.member)
+        if new_coalition is None:
+            _propose_admission(at, signing, file, card.member)
             return
-        joined = steps.join_with_file(hand, file)
-    steps.finish_joining(at, hand, joined, automation)
-    founding.save_generated_files(at)
+        join_result = steps.join_with_file(signing, file)
+    steps.finish_joining(at, signing, join_result, automation)
+    new_coalition.save_generated_files(at)
 
 
 def invite_founders(
     at: SigningOptions,
-    founding: NewCoalitionSpec,
+    new_coalition: NewCoalitionSpec,
     names: list[str],
     minutes: int,
     expected: bytes | None,
     automation: str,
 ) -> None:
     """Print a code for each named newcomer, and found the coalition with all of them, or not at all."""
-    hand = at.load_signing_context()
-    _validate_invitees(names, hand.read_config().member)
-    _validate_new_coalition(hand, founding, automation)
-    author = hand.load_organization_identity(at.organization_key, None)
-    own, until = _build_inviter_card(hand, author, None), now() + 60 * minutes
+    signing = at.load_signing_context()
+    _validate_invitees(names, signing.read_config().member)
+    _validate_new_coalition(signing, new_coalition, automation)
+    identity = signing.load_organization_identity(at.organization_key, None)
+    own_card, until = _build_inviter_card(signing, identity, None), now() + 60 * minutes
     with ExitStack() as stack:
-        codes = {name: stack.enter_context(_open_invitation(hand, own, None, until, name)) for name in names}
-        _print_invitation_codes(at, codes)
-        cards, editions = _wait_for_cards(at, codes, until)
-        founding = founding.adapt_to_invitees(at, editions)
-        members = tuple(card.to_member_entry().to_member() for card in (own, *cards.values()))
-        _publish_founders(codes, Founders(members))
-        compared = steps.print_founders(at, members)
+        invitations = {
+            name: stack.enter_context(_open_invitation(signing, own_card, None, until, name))
+            for name in names
+        }
+        _print_invitation_codes(at, invitations)
+        cards, editions = _wait_for_cards(at, invitations, until)
+        new_coalition = new_coalition.adapt_to_invitees(at, editions)
+        members = tuple(card.to_member_entry().to_member() for card in (own_card, *cards.values()))
+        _publish_founders(invitations, Founders(members))
+        founders_hash = steps.print_founders(at, members)
         _print_invitation_progress(
-            at, {"stage": "gathered", "members": [own.member, *cards], "fingerprint": compared.hex()}
+            at,
+            {"stage": "gathered", "members": [own_card.member, *cards], "fingerprint": founders_hash.hex()},
         )
         steps.confirm_fingerprint(
-            compared, expected, f"do you want to create {founding.name} with these members"
+            founders_hash, expected, f"do you want to create {new_coalition.name} with these members"
         )
-        file, draft = _draft_and_sign(hand, author, own, list(cards.values()), founding)
-        _print_draft_warnings(at, hand, file, "each invitee")
-        for opened in codes.values():
-            opened.send_draft(author, own, file, draft)
-        for name, request in _iter_invitee_requests(at, codes, until, members):
+        file, draft = _draft_and_sign(signing, identity, own_card, list(cards.values()), new_coalition)
+        _print_draft_warnings(at, signing, file, "each invitee")
+        for invitation in invitations.values():
+            invitation.send_draft(identity, own_card, file, draft)
+        for name, request in _iter_invitee_requests(at, invitations, until, members):
             file = _add_invitee_signature(file, file.draft or draft, cards[name], request)
             _print_invitation_progress(at, {"stage": "signed", "member": name}, f"{name} has signed.")
-        joined = steps.join_with_file(hand, file)
-    steps.finish_joining(at, hand, joined, automation)
-    founding.save_generated_files(at)
+        join_result = steps.join_with_file(signing, file)
+    steps.finish_joining(at, signing, join_result, automation)
+    new_coalition.save_generated_files(at)
 
 
 def _validate_invitees(names: list[str], inviter: str) -> None:
@@ -205,23 +223,29 @@ def _validate_invitees(names: list[str], inviter: str) -> None:
         )
 
 
-def _validate_new_coalition(hand: SigningContext, founding: NewCoalitionSpec, automation: str) -> None:
-    names = [held.file.name for held in list_active_memberships(hand.home) if held.belonging.part == "member"]
-    if founding.name in names:
+def _validate_new_coalition(
+    signing: SigningContext, new_coalition: NewCoalitionSpec, automation: str
+) -> None:
+    names = [
+        membership.file.name
+        for membership in list_active_memberships(signing.home)
+        if membership.summary.part == "member"
+    ]
+    if new_coalition.name in names:
         raise ConfigError(
-            f"You already belong to a coalition named {founding.name}. To invite a member to it, omit --name."
+            f"You already belong to a coalition named {new_coalition.name}. To invite a member to it, omit --name."
         )
-    steps.list_issuable_classes(hand.read_config().member, founding.taxonomy, automation)
+    steps.list_issuable_classes(signing.read_config().member, new_coalition.taxonomy, automation)
 
 
 def _wait_for_cards(
-    at: SigningOptions, codes: dict[str, _OpenInvitation], until: int
+    at: SigningOptions, invitations: dict[str, _OpenInvitation], until: int
 ) -> tuple[dict[str, Card], dict[str, int]]:
-    """Wait for each newcomer's card and edition. Raise `Refused` if an organization has used another one's code."""
+    """Wait for each newcomer's card and edition. Raise `RequestRefusedError` if an organization has used another one's code."""
     cards: dict[str, Card] = {}
     editions: dict[str, int] = {}
-    for name, request in _iter_invitee_requests(at, codes, until, ()):
-        card = cards[name] = request.newcomer.verify(codes[name].context)
+    for name, request in _iter_invitee_requests(at, invitations, until, ()):
+        card = cards[name] = request.newcomer.verify(invitations[name].context)
         if card.member != name:
             raise RequestRefusedError(
                 "invitation_used",
@@ -236,64 +260,66 @@ def _wait_for_cards(
     return dict(sorted(cards.items())), editions
 
 
-def _publish_founders(codes: dict[str, _OpenInvitation], founders: Founders) -> None:
-    for opened in codes.values():
-        opened.folder.write(founders)
+def _publish_founders(invitations: dict[str, _OpenInvitation], founders: Founders) -> None:
+    for invitation in invitations.values():
+        invitation.folder.write(founders)
 
 
 def _iter_invitee_requests(
-    at: SigningOptions, codes: dict[str, _OpenInvitation], until: int, members: tuple[Member, ...]
+    at: SigningOptions, invitations: dict[str, _OpenInvitation], until: int, members: tuple[Member, ...]
 ) -> Generator[tuple[str, InviteeRequest]]:
     """Yield each newcomer's request as it comes: its first; or once `members` are known, its answer to the draft."""
-    awaited = {name: opened.folder for name, opened in codes.items()}
-    while awaited:
-        _publish_founders(codes, Founders(members, tuple(awaited)))
-        name, request = _wait_for_request(at, awaited, until, to_sign=bool(members))
-        del awaited[name]
+    pending = {name: invitation.folder for name, invitation in invitations.items()}
+    while pending:
+        _publish_founders(invitations, Founders(members, tuple(pending)))
+        name, request = _wait_for_request(at, pending, until, to_sign=bool(members))
+        del pending[name]
         yield name, request
 
 
-def _select_target_coalition(at: SigningOptions, hand: SigningContext) -> SigningContext:
+def _select_target_coalition(at: SigningOptions, signing: SigningContext) -> SigningContext:
     """The coalition that the newcomer is to enter: the named one, or the only one with partners.
 
     Raises:
         ConfigError: it has no partners, or cannot take a member now.
     """
-    joined = [entry for entry in list_active_memberships(hand.home) if entry.belonging.part == "member"]
-    shared = [entry for entry in joined if len(entry.file.current_members) > 1]
+    own_memberships = [
+        entry for entry in list_active_memberships(signing.home) if entry.summary.part == "member"
+    ]
+    shared = [entry for entry in own_memberships if len(entry.file.current_members) > 1]
     if len(shared) == 1 and not at.coalition:
-        hand = hand.with_coalition(shared[0].file.coalition)
-    if not shared or len(hand.read_coalition_file().current_members) == 1:
+        signing = signing.with_coalition(shared[0].file.coalition)
+    if not shared or len(signing.read_coalition_file().current_members) == 1:
         raise ConfigError(
             "You cannot invite a partner to your single-member coalition, because the partner could then"
             " access all of your internal records. Select a coalition that already has partners, or create"
             " a new one:",
             command="comity coalition invite --name NAME --asset ASSET",
         )
-    get_running_command().home, held = hand.home, hand.read_coalition_file()
-    hand = hand.with_coalition(held.coalition)
-    if hand.home not in [entry.home for entry in shared]:
-        raise ConfigError(f"You no longer participate in {held.name}.")
-    if hand.home.coalition.stat().st_size > FILE_BYTES_MAX:
+    get_running_command().home, current = signing.home, signing.read_coalition_file()
+    signing = signing.with_coalition(current.coalition)
+    if signing.home not in [entry.home for entry in shared]:
+        raise ConfigError(f"You no longer participate in {current.name}.")
+    if signing.home.coalition.stat().st_size > FILE_BYTES_MAX:
         raise ConfigError(
-            f"The coalition file for {held.name} is too large to send in an invitation. Use `comity"
+            f"The coalition file for {current.name} is too large to send in an invitation. Use `comity"
             " coalition admit` instead."
         )
-    if len(held.current_members) >= MEMBERS_MAX:
-        raise ConfigError(f"{held.name} already has the maximum of {MEMBERS_MAX} members.")
-    _require_no_proposal(hand)
-    return hand
+    if len(current.current_members) >= MEMBERS_MAX:
+        raise ConfigError(f"{current.name} already has the maximum of {MEMBERS_MAX} members.")
+    _require_no_proposal(signing)
+    return signing
 
 
-def _require_no_proposal(hand: SigningContext) -> None:
+def _require_no_proposal(signing: SigningContext) -> None:
     """Refuse while a proposal is open; without ballots, also while the node lists any of another member.
 
     Only one draft of a configuration version comes into force, and without ballots each member signs only one.
     """
-    has_ballots = bool(drafts.decode_epoch(hand.read_coalition_file().epochs[-1]).ballot_keys)
-    for proposal in hand.create_reader_client().list_proposals():
+    has_ballots = bool(drafts.decode_epoch(signing.read_coalition_file().epochs[-1]).ballot_keys)
+    for proposal in signing.create_reader_client().list_proposals():
         if proposal["state"] in ("signing", "ballot") or not (
-            has_ballots or proposal["member"] == hand.read_config().member
+            has_ballots or proposal["member"] == signing.read_config().member
         ):
             raise ConfigError(
                 f"{proposal['member']} has already proposed the next configuration version (epoch), and only"
@@ -303,14 +329,16 @@ def _require_no_proposal(hand: SigningContext) -> None:
             )
 
 
-def _build_inviter_card(hand: SigningContext, author: SigningIdentity, held: CoalitionFile | None) -> Card:
+def _build_inviter_card(
+    signing: SigningContext, identity: SigningIdentity, current: CoalitionFile | None
+) -> Card:
     """The inviter's card, with the key that signs. A member may use any of its keys."""
-    card, key = read_card(hand.home.card), author.signer.public_key
-    if held is not None and key in held.get_member_keys(card.member):
+    card, key = read_card(signing.home.card), identity.signer.public_key
+    if current is not None and key in current.get_member_keys(card.member):
         return replace(card, organization_key=key)
-    if held is not None:
+    if current is not None:
         raise ConfigError(
-            f"The signing key is not registered for {card.member} in {held.name}. Specify a registered key"
+            f"The signing key is not registered for {card.member} in {current.name}. Specify a registered key"
             " with --organization-key."
         )
     if not card.addresses:
@@ -318,7 +346,7 @@ def _build_inviter_card(hand: SigningContext, author: SigningIdentity, held: Coa
             "This node has no address, so invitees cannot connect to it. Ask the other organization to"
             " invite you instead, or start the node with --address HOST:PORT."
         )
-    return steps.build_own_card(hand, key, card.addresses)
+    return steps.build_own_card(signing, key, card.addresses)
 
 
 def _print_invitation_progress(at: SigningOptions, value: dict[str, Any], *lines: str) -> None:
@@ -333,8 +361,8 @@ def _report_invitee_arrived(at: SigningOptions, card: Card, line: str) -> None:
     )
 
 
-def _print_invitation_code(at: SigningOptions, code: InvitationCode, own: Card, via: str) -> None:
-    text, key = format_invitation_code(code), own.organization_key
+def _print_invitation_code(at: SigningOptions, code: InvitationCode, own_card: Card, via: str) -> None:
+    text, key = format_invitation_code(code), own_card.organization_key
     _print_invitation_progress(
         at,
         {"stage": "invited", "code": text, "until": code.until, "key": key.value.hex(), "via": via},
@@ -344,14 +372,14 @@ def _print_invitation_code(at: SigningOptions, code: InvitationCode, own: Card, 
         f"The invitee will connect to {' or '.join(code.addresses)}"
         + (f", relayed by {via}." if via else "."),
         "Keep this command running, and read your organization key to the invitee:",
-        steps.format_key_line(own.member, key),
+        steps.format_key_line(own_card.member, key),
     )
     _warn_if_local(code)
 
 
-def _print_invitation_codes(at: SigningOptions, codes: dict[str, _OpenInvitation]) -> None:
-    texts = {name: format_invitation_code(opened.code) for name, opened in codes.items()}
-    first = next(iter(codes.values())).code
+def _print_invitation_codes(at: SigningOptions, invitations: dict[str, _OpenInvitation]) -> None:
+    texts = {name: format_invitation_code(invitation.code) for name, invitation in invitations.items()}
+    first = next(iter(invitations.values())).code
     _print_invitation_progress(
         at,
         {"stage": "invited", "codes": texts, "until": first.until},
@@ -366,10 +394,10 @@ def _print_invitation_codes(at: SigningOptions, codes: dict[str, _OpenInvitation
 
 
 def _print_draft_warnings(
-    at: SigningOptions, hand: SigningContext, file: CoalitionFile, receiver: str
+    at: SigningOptions, signing: SigningContext, file: CoalitionFile, receiver: str
 ) -> None:
     notes = [
-        *describe_draft_consequences(hand, file),
+        *describe_draft_consequences(signing, file),
         *(warning["message"] for warning in check_epoch_policies(file)),
     ]
     steps.print_unless_json(at, *notes, f"Sending the member list and rules to {receiver}.")
@@ -378,57 +406,57 @@ def _print_draft_warnings(
 
 def _warn_if_local(code: InvitationCode) -> None:
     if all(map(is_local, code.addresses)):
-        cure = (
+        remedy = (
             "To invite a remote partner, start the node with --address HOST:PORT, or ask the partner to"
             " invite you instead."
         )
-        print_warnings([f"This code works only on this machine. {cure}"], strict=False)
+        print_warnings([f"This code works only on this machine. {remedy}"], strict=False)
 
 
 def _wait_for_request(
     at: SigningOptions, folders: dict[str, InvitationFolder], until: int, *, to_sign: bool
 ) -> tuple[str, InviteeRequest]:
     """Wait for a request of any of some newcomers, until the code expires. The node may restart meanwhile."""
-    whom = ", ".join(folders) + (" to sign" if to_sign else "")
-    with show_progress(f"Waiting for {whom}", as_json=at.as_json):
+    pending_text = ", ".join(folders) + (" to sign" if to_sign else "")
+    with show_progress(f"Waiting for {pending_text}", as_json=at.as_json):
         while now() < until:
             for name, folder in folders.items():
-                noted = folder.read(Invitation)
-                request = noted.request if noted else None
+                invitation = folder.read(Invitation)
+                request = invitation.request if invitation else None
                 if request is None:
                     continue
                 if not to_sign or request.signature or request.ended:
                     return name, request
-            time.sleep(LOOK_EVERY_S)
+            time.sleep(POLL_INTERVAL_S)
     raise RequestRefusedError(
         "invitation_expired",
-        f"The invitation code expired while waiting for {whom}.",
+        f"The invitation code expired while waiting for {pending_text}.",
         hint=("Create a new invitation."),
     )
 
 
 def _draft_and_sign(
-    hand: SigningContext,
-    author: SigningIdentity,
-    own: Card,
+    signing: SigningContext,
+    identity: SigningIdentity,
+    own_card: Card,
     cards: list[Card],
-    founding: NewCoalitionSpec | None,
+    new_coalition: NewCoalitionSpec | None,
 ) -> tuple[CoalitionFile, SignedRecord]:
-    require_distinct_members([own, *cards])
-    if founding is None:
-        _require_no_proposal(hand)
-        file = draft_next_epoch(hand.read_coalition_file(), author, now(), cards=cards)
+    require_distinct_members([own_card, *cards])
+    if new_coalition is None:
+        _require_no_proposal(signing)
+        file = draft_next_epoch(signing.read_coalition_file(), identity, now(), cards=cards)
     else:
         file = drafts.draft_genesis(
-            founding.name,
-            [own, *cards],
-            founding.taxonomy,
-            founding.policies,
-            author,
+            new_coalition.name,
+            [own_card, *cards],
+            new_coalition.taxonomy,
+            new_coalition.policies,
+            identity,
             now(),
-            edition=founding.edition,
+            edition=new_coalition.edition,
         )
-    file = drafts.sign_draft(file, author, own, now())
+    file = drafts.sign_draft(file, identity, own_card, now())
     if file.draft is None:
         raise ConfigError("The draft does not require the invitee's signature.")
     return file, file.draft
@@ -462,19 +490,21 @@ def _add_invitee_signature(
     return file
 
 
-def _propose_admission(at: SigningOptions, hand: SigningContext, file: CoalitionFile, newcomer: str) -> None:
-    require_open_draft(hand, file, "propose")
-    _require_no_proposal(hand)
-    record_signed_draft(hand.home, hand.read_config().member, file.draft, drafted_now=True)
-    entry = submit_draft(hand, file, until=now() + DAYS * DAY_S)
+def _propose_admission(
+    at: SigningOptions, signing: SigningContext, file: CoalitionFile, invitee: str
+) -> None:
+    require_open_draft(signing, file, "propose")
+    _require_no_proposal(signing)
+    record_signed_draft(signing.home, signing.read_config().member, file.draft, drafted_now=True)
+    entry = submit_draft(signing, file, until=now() + DEFAULT_PROPOSAL_DAYS * DAY_S)
     others = ", ".join(entry["missing"])
     _print_invitation_progress(
         at,
-        {"stage": "proposed", "newcomer": newcomer, **entry},
-        f"You and {newcomer} have signed. The proposal is open until {format_time(entry['until'])}.",
+        {"stage": "proposed", "newcomer": invitee, **entry},
+        f"You and {invitee} have signed. The proposal is open until {format_time(entry['until'])}.",
         f"It requires signatures from {entry['needed']} existing members. Ask {others} to verify the key"
-        f" with {newcomer} and then run:",
-        f"  comity coalition sign {newcomer}",
-        f"Keep your node running so that it can send the coalition file to {newcomer} once the proposal is"
+        f" with {invitee} and then run:",
+        f"  comity coalition sign {invitee}",
+        f"Keep your node running so that it can send the coalition file to {invitee} once the proposal is"
         " adopted.",
     )

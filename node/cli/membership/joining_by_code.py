@@ -14,7 +14,7 @@ import trio
 
 from comity.attestation.authority.authoring import SigningIdentity
 from comity.attestation.authority.signing import compute_key_id
-from comity.attestation.bundles.engine_ids import ENGINES, NEWEST
+from comity.attestation.bundles.engine_ids import ENGINES, NEWEST_EDITION
 from comity.attestation.bundles.roots import compute_roots_fingerprint
 from comity.gossip.invitees import InviteeRequestError, derive_invitee_key
 from comity.gossip.transport import ConnectionFault
@@ -61,35 +61,37 @@ from comity.node.signing.context import SigningContext, now
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.serialization.envelope import SignedRecord
 
-ANSWER_S: Final = 60.0
+REQUEST_TIMEOUT_S: Final = 60.0
 """The timeout of one request. An answer can have 4 MiB."""
 PAUSE_S_MAX: Final = 3.0
 """The longest pause between two requests. It grows with the wait, which can last days."""
-_OR_FILE: Final = " Once all members have signed, you can also join using any member's coalition.toml."
-_GATHERED: Final = "gathered"
+_JOIN_BY_FILE_HINT: Final = (
+    " Once all members have signed, you can also join using any member's coalition.toml."
+)
+_GATHERED_STAGE: Final = "gathered"
 """An answer with the list of all founders has reached this stage, besides its own."""
-_NEW: Final = "Ask the inviter for a new code."
+_NEW_CODE_HINT: Final = "Ask the inviter for a new code."
 
 
 def join_by_code(
     at: SigningOptions, text: str, expect_key: str, expect_fingerprint: str | None, automation: str
 ) -> None:
     """Get the draft, show it, sign it, and wait for the file in which it is in force."""
-    code, hand = parse_invitation_code(text), at.load_signing_context()
-    hand.require_node_directory()
-    _require_applicable_code(code, hand, expect_fingerprint)
+    code, signing = parse_invitation_code(text), at.load_signing_context()
+    signing.require_node_directory()
+    _require_applicable_code(code, signing, expect_fingerprint)
     key = derive_invitee_key(derive_transport_seed(code.secret))
-    folder, visit = InvitationFolder.from_key(hand.home, key), _InviterClient(at, hand, code)
+    folder, client = InvitationFolder.from_key(signing.home, key), _InviterClient(at, signing, code)
     signed = folder.read(SignedDraftNote)
     if signed is None:
         if now() >= code.until:
             raise _build_expired_error(code)
         signed = _review_and_sign_draft(
-            visit, key + code.host_key, expect_key, expect_fingerprint, automation
+            client, key + code.host_key, expect_key, expect_fingerprint, automation
         )
         folder.create()
         folder.write(signed)
-    for membership in list_memberships(hand.home):
+    for membership in list_memberships(signing.home):
         if any(epoch.id == signed.draft for epoch in membership.file.epochs):
             message = f"This node has already used the code to join {membership.file.name}."
             raise RequestRefusedError(
@@ -100,18 +102,20 @@ def join_by_code(
         "You have signed. If you interrupt this command, you can resume later by running it with the same"
         " code.",
     )
-    file = parse_coalition_file(visit.wait_for_stage("admitted", signed.request).file, "the inviter's file")
+    file = parse_coalition_file(client.wait_for_stage("admitted", signed.request).file, "the inviter's file")
     if all(epoch.id != signed.draft for epoch in file.epochs):
         raise ConfigError(
             "The inviter sent a different coalition from the one you signed, so you have not joined it."
         )
-    joined = steps.join_with_file(hand, replace(file, name=decode_epoch(file.epochs[-1]).coalition_name))
-    visit.send_final_status(msgspec.structs.replace(signed.request, ended="joined"))
-    steps.finish_joining(at, hand, joined, automation)
+    join_result = steps.join_with_file(
+        signing, replace(file, name=decode_epoch(file.epochs[-1]).coalition_name)
+    )
+    client.send_final_status(msgspec.structs.replace(signed.request, ended="joined"))
+    steps.finish_joining(at, signing, join_result, automation)
 
 
 def _require_applicable_code(
-    code: InvitationCode, hand: SigningContext, expect_fingerprint: str | None
+    code: InvitationCode, signing: SigningContext, expect_fingerprint: str | None
 ) -> None:
     if code.founder is None:
         if expect_fingerprint is not None:
@@ -119,95 +123,99 @@ def _require_applicable_code(
                 "--fingerprint does not apply to this invitation, because the code already includes the"
                 " fingerprint. Pass the inviter's key with --expect-key instead."
             )
-    elif code.founder != hand.read_config().member:
+    elif code.founder != signing.read_config().member:
         raise RequestRefusedError(
             "code_wrong",
-            f"This code was issued for {code.founder}, but your organization is {hand.read_config().member}.",
+            f"This code was issued for {code.founder}, but your organization is {signing.read_config().member}.",
             hint="Ask the inviter for your own code. This attempt did not use up the code.",
         )
 
 
 def _build_expired_error(code: InvitationCode) -> RequestRefusedError:
     return RequestRefusedError(
-        "invitation_expired", f"The invitation code expired at {format_time(code.until)}.", hint=_NEW
+        "invitation_expired",
+        f"The invitation code expired at {format_time(code.until)}.",
+        hint=_NEW_CODE_HINT,
     )
 
 
 def _review_and_sign_draft(
-    visit: _InviterClient, context: bytes, expect_key: str, expect_fingerprint: str | None, automation: str
+    client: _InviterClient, context: bytes, expect_key: str, expect_fingerprint: str | None, automation: str
 ) -> SignedDraftNote:
     """Introduce this organization, and sign the draft if the person, or the expected value, agrees."""
-    at, hand, code = visit.at, visit.hand, visit.code
+    at, signing, code = client.at, client.signing, client.code
     expected_key = "" if code.founder else steps.parse_expected_key(at, expect_key)
     expected = steps.parse_expected_fingerprint(at, expect_fingerprint, expect_key) if code.founder else None
-    author = hand.load_organization_identity(at.organization_key, None)
-    own = steps.build_own_card(hand, author.signer.public_key, code.addresses)
-    if own.transport_key == code.host_key:
+    identity = signing.load_organization_identity(at.organization_key, None)
+    own_card = steps.build_own_card(signing, identity.signer.public_key, code.addresses)
+    if own_card.transport_key == code.host_key:
         raise ConfigError(
             "This code was created by your own node. Send it to the organization that you want to invite."
         )
-    request = InviteeRequest(SignedCard.from_card(own, author.signer, context), edition=NEWEST)
-    compared = None
+    request = InviteeRequest(SignedCard.from_card(own_card, identity.signer, context), edition=NEWEST_EDITION)
+    compared_fingerprint = None
     if code.founder:
         steps.print_unless_json(
             at,
             "Keep this command running. Once all founding members have connected, it will show a"
             " fingerprint to compare.",
         )
-        compared = _verify_and_print_founders(at, visit.wait_for_stage(_GATHERED, request).founders, own)
+        compared_fingerprint = _verify_and_print_founders(
+            at, client.wait_for_stage(_GATHERED_STAGE, request).founders, own_card
+        )
     else:
         steps.print_unless_json(
             at,
             "Read your organization key to the inviter:",
-            steps.format_key_line(own.member, own.organization_key),
+            steps.format_key_line(own_card.member, own_card.organization_key),
         )
     inviter, file, draft = _validate_offered_draft(
-        visit.wait_for_stage("offered", request).offer, code, context, own, compared
+        client.wait_for_stage("offered", request).offer, code, context, own_card, compared_fingerprint
     )
     try:
-        require_unique_coalition_name(hand.home, file)
+        require_unique_coalition_name(signing.home, file)
     except ComityError:
         # The same code can never work, so the inviter need not wait.
-        visit.send_final_status(InviteeRequest(request.newcomer, ended="declined"))
+        client.send_final_status(InviteeRequest(request.newcomer, ended="declined"))
         raise
-    steps.list_issuable_classes(own.member, get_epoch_taxonomy(file, draft), automation)
+    steps.list_issuable_classes(own_card.member, get_epoch_taxonomy(file, draft), automation)
     if not at.as_json:
         _print_offered_draft(Console(), inviter, file, draft)
-    print_warnings(describe_newly_shared_assets(hand, file), strict=False)
+    print_warnings(describe_newly_shared_assets(signing, file), strict=False)
     question = "do you want to sign this member list and these rules"
     try:
-        if compared is None:
-            steps.confirm_partner_key(at, own, inviter, expected_key, question)
+        if compared_fingerprint is None:
+            steps.confirm_partner_key(at, own_card, inviter, expected_key, question)
         else:
-            steps.confirm_fingerprint(compared, expected, question)
+            steps.confirm_fingerprint(compared_fingerprint, expected, question)
     except RequestRefusedError:
-        visit.send_final_status(InviteeRequest(request.newcomer, ended="declined"))
+        client.send_final_status(InviteeRequest(request.newcomer, ended="declined"))
         raise
-    return SignedDraftNote(draft.id, _build_signed_request(request, file, author, own))
+    return SignedDraftNote(draft.id, _build_signed_request(request, file, identity, own_card))
 
 
-def _verify_and_print_founders(at: SigningOptions, founders: Founders, own: Card) -> bytes:
+def _verify_and_print_founders(at: SigningOptions, founders: Founders, own_card: Card) -> bytes:
     """A newcomer that reads the fingerprint aloud confirms its own key. So a list without that key is never shown."""
-    if own.to_member_entry().to_member() not in founders.members:
+    if own_card.to_member_entry().to_member() not in founders.members:
         raise ConfigError(
             "Nothing was signed, because the inviter's list of founding members does not include"
-            f" {own.member} with your key. Tell the inviter that someone may have replaced the code."
+            f" {own_card.member} with your key. Tell the inviter that someone may have replaced the code."
         )
     return steps.print_founders(at, founders.members)
 
 
 def _build_signed_request(
-    request: InviteeRequest, file: CoalitionFile, author: SigningIdentity, own: Card
+    request: InviteeRequest, file: CoalitionFile, identity: SigningIdentity, own_card: Card
 ) -> InviteeRequest:
     # Only members of the epoch before are bound to one draft. So the newcomer notes none, and can be invited again.
-    file = sign_draft(file, author, own, now())
+    file = sign_draft(file, identity, own_card, now())
     newest, certificate = (
         file.latest_epoch_or_draft,
-        find_node_certificate(file.records, own.node, own.node_key),
+        find_node_certificate(file.records, own_card.node, own_card.node_key),
     )
     if newest is None or certificate is None:
         raise ConfigError("The draft was not signed.")
-    signature = next(entry.value for entry in newest.signatures if entry.key == author.signer.key_id)
+    signature = next(entry.value for entry in newest.signatures if entry.key == identity.signer.key_id)
     return InviteeRequest(request.newcomer, signature, certificate.to_bytes())
 
 
@@ -215,8 +223,8 @@ def _validate_offered_draft(
     offer: InvitationOffer | None,
     code: InvitationCode,
     context: bytes,
-    own: Card,
-    compared: bytes | None = None,
+    own_card: Card,
+    compared_fingerprint: bytes | None = None,
 ) -> tuple[Card, CoalitionFile, SignedRecord]:
     """The inviter's card, file and draft. They must fit the code, and admit this organization as its card says."""
     file = parse_coalition_file(offer.file, "the inviter's file") if offer else None
@@ -232,26 +240,26 @@ def _validate_offered_draft(
     ]
     keys = [k for member in body.members if member.id == inviter.member for k in member.keys]
     is_author = (draft.header.member, draft.header.key) == (inviter.member, compute_key_id(key))
-    if compared is None:
+    if compared_fingerprint is None:
         founders = {member.id for member in body.members}
-        are_compared = bool(file.epochs) or founders <= {own.member, inviter.member}
+        founders_match = bool(file.epochs) or founders <= {own_card.member, inviter.member}
     else:
-        are_compared = compute_founders_fingerprint(body.members) == compared
+        founders_match = compute_founders_fingerprint(body.members) == compared_fingerprint
     is_pinned = any(pin.startswith(code.fingerprint) for pin in pins)
     problems = {
-        "its founding members differ from those whose keys you are comparing": not are_compared,
+        "its founding members differ from those whose keys you are comparing": not founders_match,
         "the code is for a new coalition, but this coalition already exists": code.founder and file.epochs,
         "it does not match the fingerprint in the code": not is_pinned,
         f"it was not drafted by {inviter.member}": not is_author or key not in keys,
         f"{inviter.member} is not a member with the key it presented": file.epochs
         and key not in file.get_member_keys(inviter.member),
-        f"it does not list {own.member} with the details from your card": own.to_member_entry().to_member()
+        f"it does not list {own_card.member} with the details from your card": own_card.to_member_entry().to_member()
         not in body.members,
-        f"{own.member} is already a member": own.member in file.current_members,
+        f"{own_card.member} is already a member": own_card.member in file.current_members,
         "some of its rules are missing": list_missing_policy_records(file, draft),
         "it requires a different version of Comity": not any(engine in ENGINES for engine in body.engines),
     }
-    if problem := next((text for text, holds in problems.items() if holds), ""):
+    if problem := next((text for text, applies in problems.items() if applies), ""):
         raise ConfigError(f"The inviter's draft was not signed, because {problem}.")
     return inviter, replace(file, name=body.coalition_name), draft
 
@@ -281,9 +289,9 @@ class _InviterClient:
     """The requests to the inviter's node. After its first answer, the command waits for a node that is away."""
 
     at: SigningOptions
-    hand: SigningContext
+    signing: SigningContext
     code: InvitationCode
-    has_answered: bool = False
+    has_responded: bool = False
 
     def wait_for_stage(self, stage: str, request: InviteeRequest) -> InviterResponse:
         """Repeat a request until the invitation is at a stage.
@@ -291,69 +299,77 @@ class _InviterClient:
         Raises:
             Refused: the invitation has ended, or the node is not reached at first.
         """
-        with show_progress("Connecting to the inviter", as_json=self.at.as_json) as shown:
-            return trio.run(self._poll_until_stage, stage, request, shown)
+        with show_progress("Connecting to the inviter", as_json=self.at.as_json) as progress:
+            return trio.run(self._poll_until_stage, stage, request, progress)
 
     def send_final_status(self, request: InviteeRequest) -> None:
         """Tell the inviter the end, if its node answers. Otherwise the invitation expires there."""
         with suppress(RequestRefusedError, ConfigError):
-            trio.run(replace(self, has_answered=False)._poll_until_stage, "", request, ProgressLine("", None))  # noqa: SLF001  a copy
+            trio.run(
+                replace(self, has_responded=False)._poll_until_stage, "", request, ProgressLine("", None)
+            )  # noqa: SLF001  a copy
 
     async def _poll_until_stage(
-        self, stage: str, request: InviteeRequest, shown: ProgressLine
+        self, stage: str, request: InviteeRequest, progress: ProgressLine
     ) -> InviterResponse:
         from comity.gossip.libp2p_invitees import connect_to_inviter
 
-        code, began = self.code, trio.current_time()
-        is_warned, proxy = False, build_peer_connector(self.hand.home.path, self.hand.read_config())
+        code, started_at = self.code, trio.current_time()
+        is_warned, proxy = False, build_peer_connector(self.signing.home.path, self.signing.read_config())
         while now() < code.until + (PENDING_S_MAX if request.signature else 0):
             try:
                 async with connect_to_inviter(
                     derive_transport_seed(code.secret), code.host_key, code.addresses, code.via_key, proxy
-                ) as ask:
+                ) as send_request:
                     while True:
-                        reply = await ask(msgspec.msgpack.encode(request), timeout_s=ANSWER_S)
-                        answer = decode_invitation_message(reply, InviterResponse)
-                        self.has_answered = True
-                        if stage in ("", answer.stage, _GATHERED if answer.founders.members else ""):
-                            return answer
-                        shown.update(f"Waiting for {self._describe_pending_parties(answer)}")
-                        await trio.sleep(min((trio.current_time() - began) / 10, PAUSE_S_MAX))
+                        reply = await send_request(
+                            msgspec.msgpack.encode(request), timeout_s=REQUEST_TIMEOUT_S
+                        )
+                        response = decode_invitation_message(reply, InviterResponse)
+                        self.has_responded = True
+                        if stage in (
+                            "",
+                            response.stage,
+                            _GATHERED_STAGE if response.founders.members else "",
+                        ):
+                            return response
+                        progress.update(f"Waiting for {self._describe_pending_parties(response)}")
+                        await trio.sleep(min((trio.current_time() - started_at) / 10, PAUSE_S_MAX))
             except InviteeRequestError as exc:
                 # A newcomer that has signed may be a member soon, so it waits for a node that restarts.
-                is_forgotten = exc.fault is ConnectionFault.TURNED_AWAY and code.via_key is None
-                if not (self.has_answered or (stage and request.signature and not is_forgotten)):
+                is_code_unknown = exc.fault is ConnectionFault.TURNED_AWAY and code.via_key is None
+                if not (self.has_responded or (stage and request.signature and not is_code_unknown)):
                     raise _build_unreachable_error(exc) from exc
                 if not is_warned:
-                    or_file = _OR_FILE if request.signature else ""
+                    file_hint = _JOIN_BY_FILE_HINT if request.signature else ""
                     print_warnings(
                         [
                             (
-                                f"The connection failed and will be retried.{or_file}"
+                                f"The connection failed and will be retried.{file_hint}"
                                 f" {_build_unreachable_error(exc).message}"
                             )
                         ],
                         strict=False,
                     )
                 is_warned = True
-                shown.update("Waiting for the inviter's node")
-                await trio.sleep(min((trio.current_time() - began) / 10 + 0.1, PAUSE_S_MAX))
+                progress.update("Waiting for the inviter's node")
+                await trio.sleep(min((trio.current_time() - started_at) / 10 + 0.1, PAUSE_S_MAX))
         raise _build_expired_error(code)
 
-    def _describe_pending_parties(self, answer: InviterResponse) -> str:
-        """Name whom the newcomer waits for. Raise `Refused` if the invitation has ended."""
-        match answer.stage:
-            case "waiting" if answer.founders.awaited:
-                return ", ".join(answer.founders.awaited)
+    def _describe_pending_parties(self, response: InviterResponse) -> str:
+        """Name whom the newcomer waits for. Raise `RequestRefusedError` if the invitation has ended."""
+        match response.stage:
+            case "waiting" if response.founders.awaited:
+                return ", ".join(response.founders.awaited)
             case "withdrawn" if self.code.founder:
                 raise RequestRefusedError(
                     "invitation_withdrawn",
                     "You have not joined, because the invitation was canceled. A founding member declined"
                     " or did not respond, or the inviter withdrew the invitation.",
-                    hint=_NEW,
+                    hint=_NEW_CODE_HINT,
                 )
             case "waiting" | "proposed":
-                return f"signatures from {', '.join(answer.missing)}" if answer.missing else "the inviter"
+                return f"signatures from {', '.join(response.missing)}" if response.missing else "the inviter"
             case "used":
                 hint = "If you did not use it, someone else has the code. Notify the inviter."
                 raise RequestRefusedError(
@@ -366,7 +382,7 @@ class _InviterClient:
                     "You have not joined, because the inviter withdrew the invitation or the proposal to"
                     " admit you was closed."
                 )
-                raise RequestRefusedError("invitation_withdrawn", message, hint=_NEW)
+                raise RequestRefusedError("invitation_withdrawn", message, hint=_NEW_CODE_HINT)
             case "expired":
                 raise _build_expired_error(self.code)
             case _:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from comity.node.coalition.personal_column_names import list_possibly_personal_columns
 from comity.node.messages.escaping import quote_if_needed
 from comity.protocol.errors import ConfigError
-from comity.protocol.pooling.terms import LEAST_GROUP
+from comity.protocol.pooling.terms import GROUP_SIZE_MIN
 from comity.protocol.serialization.identifiers import ClassName, Code, matches_type
 
 if TYPE_CHECKING:
@@ -35,8 +35,8 @@ def generate_table_definitions(
         raise ConfigError("Pass --person either once for all tables, or once per --table in the same order.")
     text, notes = "", list[str]()
     for (name, path), person in zip(files.items(), cycle(persons or [""]), strict=False):
-        table, assumed = _infer_table_from_sample(name, path, person, encoding)
-        notes += [f"{name}: {sentence}" for sentence in assumed]
+        table, assumptions = _infer_table_from_sample(name, path, person, encoding)
+        notes += [f"{name}: {assumption}" for assumption in assumptions]
         text += _format_table_toml(name, table, approval)
         if not person:
             guess = (
@@ -48,16 +48,16 @@ def generate_table_definitions(
                 f"{name}: Comity assumed that {guess}. If this is incorrect, create a new invitation with"
                 " --person COLUMN."
             )
-        if table.left_out:
+        if table.excluded:
             columns = ", ".join(
-                f"{quote_if_needed(column)} ({reason})" for column, reason in table.left_out.items()
+                f"{quote_if_needed(column)} ({reason})" for column, reason in table.excluded.items()
             )
             notes.append(f"{name}: The table definition omits {columns}.")
         if table.unlisted:
             notes.append(
                 f"{name}: The allowed values for {', '.join(map(quote_if_needed, table.unlisted))} were not added to"
                 " the table definition and will not be validated, because at least one value is shared by"
-                f" fewer than {LEAST_GROUP} people in the sample. Agree on the values with all sites, or"
+                f" fewer than {GROUP_SIZE_MIN} people in the sample. Agree on the values with all sites, or"
                 " list them in the table definition."
             )
     return text, notes

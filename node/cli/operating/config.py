@@ -19,19 +19,19 @@ def check(at: CommonOptions) -> None:
     """
     from comity.node.maintenance.config_check import check_node_directory
 
-    hand = at.load_signing_context()
-    checked = check_node_directory(hand.home)
+    signing = at.load_signing_context()
+    result = check_node_directory(signing.home)
     value = {
-        "home": str(hand.home.path),
-        "node": checked.config.node,
-        "listen": checked.config.listen,
-        "coalition": checked.coalition is not None,
-        "warnings": list(checked.warnings),
+        "home": str(signing.home.path),
+        "node": result.config.node,
+        "listen": result.config.listen,
+        "coalition": result.coalition is not None,
+        "warnings": list(result.warnings),
     }
-    lines = [f"warning: {warning}" for warning in checked.warnings]
-    listen = checked.config.listen or "not listening on a port"
-    lines.append(f"{hand.home.config} and the related files are valid: {checked.config.node}, {listen}")
-    if checked.coalition is None:
+    lines = [f"warning: {warning}" for warning in result.warnings]
+    listen = result.config.listen or "not listening on a port"
+    lines.append(f"{signing.home.config} and the related files are valid: {result.config.node}, {listen}")
+    if result.coalition is None:
         lines.append(
             "This node does not belong to a coalition yet. To join one, run: comity coalition join FILE"
         )

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 app = create_command_group()
 
-PORTS: Final = range(14_000, 20_000)
+DEFAULT_PORT_RANGE: Final = range(14_000, 20_000)
 """The ports of nodes without --listen. They lie below those that systems give to outgoing connections."""
 InitialListenOption = Annotated[
     str | None,
@@ -93,39 +93,44 @@ def init(
     from comity.node.maintenance.service_unit import write_service_unit
     from comity.node.node_dir.signing_devices import SigningDevice
 
-    hand = at.load_signing_context(passphrase_file)
-    home, key = hand.home, None if organization_key is None else hand.resolve_key_location(organization_key)
+    signing = at.load_signing_context(passphrase_file)
+    home, key = (
+        signing.home,
+        None if organization_key is None else signing.resolve_key_location(organization_key),
+    )
     if home.config.exists():
         raise ConfigError(
             f"{home.path} already contains a node, so nothing was changed. To generate a policy for a"
             " project, run:",
             command=f"comity policy template {RULES_FOLDER} --dagster .",
         )
-    named = member or _prompt_for_domain(at)
-    if "." not in named:
+    domain = member or _prompt_for_domain(at)
+    if "." not in domain:
         raise ConfigError(
-            f"{named} does not look like a domain, because it contains no dot. Use your organization's"
+            f"{domain} does not look like a domain, because it contains no dot. Use your organization's"
             " domain, such as clinic-north.example. It cannot be changed later."
         )
-    fitting = derive_listen_address(address) if address else _choose_listen_address(named)
-    wanted = NodeDirectoryOptions(
-        member=named, node="n1", listen=listen or fitting, addresses=tuple(address or ())
+    default_listen = derive_listen_address(address) if address else _choose_listen_address(domain)
+    node_spec = NodeDirectoryOptions(
+        member=domain, node="n1", listen=listen or default_listen, addresses=tuple(address or ())
     )
-    validate_new_node_directory(home, wanted)
+    validate_new_node_directory(home, node_spec)
     if isinstance(key, SigningDevice):
         key.check_can_sign()
     base = dagster.parent if dagster is not None and dagster.is_file() else dagster or Path()
     # Rules can be above the project, up to the root of the repository.
-    held = find_local_node_for_code(base)
-    folder = Path(os.path.relpath(held.rules_dir)) if held.ruled else base / RULES_FOLDER
-    proposed = propose_rules(folder, dagster, as_json=at.as_json, closed=closed)
-    _create_node(hand, replace(wanted, organization_key=key), folder / POLICY_FILE, folder / TAXONOMY_FILE)
+    local_node = find_local_node_for_code(base)
+    folder = Path(os.path.relpath(local_node.rules_dir)) if local_node.ruled else base / RULES_FOLDER
+    proposed_rules = propose_rules(folder, dagster, as_json=at.as_json, closed=closed)
+    _create_node(
+        signing, replace(node_spec, organization_key=key), folder / POLICY_FILE, folder / TAXONOMY_FILE
+    )
     value: dict[str, Any] = {
         "home": str(home.path),
-        "member": wanted.member,
+        "member": node_spec.member,
         "card": str(home.card),
         "service": str(write_service_unit(home) or ""),
-        **proposed,
+        **proposed_rules,
     }
     print_output(value, at.as_json, lambda out: _print_setup_summary(out, value, home, key))
 
@@ -143,11 +148,15 @@ def _choose_listen_address(member: str) -> str:
     from comity.node.dev.coalition_setup import LOOPBACK, find_free_ports
     from comity.node.node_dir.address import find_bind_problem
 
-    port = PORTS[int.from_bytes(sha256(member.encode(errors="replace"))[:4]) % len(PORTS)]
+    port = DEFAULT_PORT_RANGE[
+        int.from_bytes(sha256(member.encode(errors="replace"))[:4]) % len(DEFAULT_PORT_RANGE)
+    ]
     return f"{LOOPBACK}:{port if find_bind_problem(LOOPBACK, port) is None else find_free_ports(1)[0]}"
 
 
-def _create_node(hand: SigningContext, wanted: NodeDirectoryOptions, policy: Path, taxonomy: Path) -> None:
+def _create_node(
+    signing: SigningContext, node_spec: NodeDirectoryOptions, policy: Path, taxonomy: Path
+) -> None:
     """Make the home, and found a coalition of one under the rules of a folder."""
     from comity.node.coalition.governance_files import read_policies, read_taxonomy
     from comity.node.maintenance.new_coalition import CoalitionOptions, create_coalition
@@ -155,18 +164,18 @@ def _create_node(hand: SigningContext, wanted: NodeDirectoryOptions, policy: Pat
     classes, (source,) = read_taxonomy(taxonomy), read_policies([policy])
     # The steps of today keep their purpose when the policy gets another one.
     purpose = source.policy.purposes[0].name if source.policy.purposes else ""
-    classes_held = (classes.classes[0].name,)
-    coalition = CoalitionOptions(wanted.member, classes, [source], classes_held, consents=False)
-    home = hand.home
+    authority_classes = (classes.classes[0].name,)
+    coalition = CoalitionOptions(node_spec.member, classes, [source], authority_classes, consents=False)
+    home = signing.home
     is_new, folders = home.is_unused(), (home.keys, home.tokens, home.path)
-    before = {path for folder in folders for path in folder.glob("*")}
-    wanted = replace(wanted, purpose=purpose, require_published_rules=True)
+    existing_paths = {path for folder in folders for path in folder.glob("*")}
+    node_spec = replace(node_spec, purpose=purpose, require_published_rules=True)
     try:
-        create_coalition(coalition, [(home, wanted)], hand.passphrase)
+        create_coalition(coalition, [(home, node_spec)], signing.passphrase)
     except BaseException:
         # A home is whole, or it is missing. Otherwise the next try would find a node there.
-        added = {path for folder in folders for path in folder.glob("*")} - before
-        for path in (home.path,) if is_new else added:
+        added_paths = {path for folder in folders for path in folder.glob("*")} - existing_paths
+        for path in (home.path,) if is_new else added_paths:
             shutil.rmtree(path, ignore_errors=True) if path.is_dir() else path.unlink(missing_ok=True)
         raise
 

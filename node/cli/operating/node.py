@@ -133,38 +133,38 @@ def init(
     certificate.
     """
     from comity.node.maintenance.new_node_directory import NodeDirectoryOptions, create_node_directory
-    from comity.node.maintenance.own_address import NONE
+    from comity.node.maintenance.own_address import NO_ADDRESS
 
-    hand = load_signing_context(home, passphrase_file)
-    wanted = NodeDirectoryOptions(
+    signing = load_signing_context(home, passphrase_file)
+    node_spec = NodeDirectoryOptions(
         member=member,
         node=node,
-        listen=listen or ("" if address == [NONE] else "127.0.0.1:4001"),
+        listen=listen or ("" if address == [NO_ADDRESS] else "127.0.0.1:4001"),
         addresses=tuple(address or ()),
         namespaces=tuple(namespace or ()),
         purpose=purpose,
         organization_key=organization_key,
         encrypt=encrypt,
-        observe=observe,
+        audit_mode=observe,
     )
-    card, notes = create_node_directory(hand.home, wanted, hand.passphrase)
+    card, notes = create_node_directory(signing.home, node_spec, signing.passphrase)
     if "." not in card.member:
         notes.append(
             f"{card.member} does not look like a domain, because it contains no dot. Organizations are"
             f" identified by a domain, such as {card.member}.example, which cannot be changed later. If this"
-            f" is a mistake, delete {hand.home.path} and run the command again."
+            f" is a mistake, delete {signing.home.path} and run the command again."
         )
     value = {
-        "home": str(hand.home.path),
+        "home": str(signing.home.path),
         "member": card.member,
         "node": card.node,
-        "card": str(hand.home.card),
-        "settings": str(hand.home.config),
+        "card": str(signing.home.card),
+        "settings": str(signing.home.config),
         "addresses": list(card.addresses),
         "notes": notes,
     }
 
-    print_output(value, as_json, lambda out: _print_init_summary(out, hand.home, card, notes))
+    print_output(value, as_json, lambda out: _print_init_summary(out, signing.home, card, notes))
 
 
 def _print_init_summary(out: Console, home: NodeDirectory, card: Card, notes: list[str]) -> None:
@@ -219,30 +219,30 @@ def start(
     `log_format` setting). They never contain record bodies, tokens, or keys. To see which members the node
     can reach, run `comity node status`.
     """
-    place = at.load_signing_context().home
+    home = at.load_signing_context().home
     if detach:
         options = [f"--address={host}" for host in address or ()]
         options += [f"--listen={listen}"] if listen else []
         options += ["--until-eof"] if until_eof else []
-        _start_in_background(place, log_file, options, as_json=at.as_json)
+        _start_in_background(home, log_file, options, as_json=at.as_json)
         return
-    _save_addresses_and_lock(place, address or [], listen)
+    _save_addresses_and_lock(home, address or [], listen)
     from comity.node.dev.lifeline import exit_when_stdin_closes
     from comity.node.node_dir.tokens import create_missing_tokens
 
     if until_eof:
         exit_when_stdin_closes()
-    if place.tokens.is_dir():
+    if home.tokens.is_dir():
         # Make tokens that are missing. Programs that had a copy read the new one.
-        create_missing_tokens(place)
-    _start_logging(place, log_file)
+        create_missing_tokens(home)
+    _start_logging(home, log_file)
     # These imports take seconds on a busy machine, so the log has begun before.
     import trio
 
     from comity.node.run import read_node_directory, run_node
     from comity.node.telemetry.systemd import SystemdNotifier
 
-    contents = read_node_directory(place)
+    contents = read_node_directory(home)
     readiness = SystemdNotifier.from_environment(os.environ)
 
     def on_ready(readiness: NodeReadyInfo) -> None:
@@ -270,11 +270,11 @@ def stop(at: CommonOptions) -> None:
     """
     from comity.node.cli.operating.node_detach_and_stop import stop_node
 
-    hand = at.load_signing_context()
-    hand.require_node_directory()
-    was_running = stop_node(hand.home)
-    sentence = f"The node in {hand.home.path} {'has stopped' if was_running else 'is not running'}."
-    show_lines({"home": str(hand.home.path), "stopped": was_running}, at.as_json, sentence)
+    signing = at.load_signing_context()
+    signing.require_node_directory()
+    was_running = stop_node(signing.home)
+    message = f"The node in {signing.home.path} {'has stopped' if was_running else 'is not running'}."
+    show_lines({"home": str(signing.home.path), "stopped": was_running}, at.as_json, message)
 
 
 def _start_in_background(
@@ -319,10 +319,14 @@ def select_transport_factory(contents: NodeDirectoryContents) -> TransportFactor
     from comity.gossip.no_peers import NullTransport
     from comity.node.run import create_libp2p_transport
 
-    files = [part.file for part in (contents, *contents.further) if not part.is_past]
-    is_alone = all(len(file.current_members) == 1 for file in files)
-    if is_alone and importlib.util.find_spec("libp2p") is None:
-        return lambda _house, _handler: NullTransport()
+    files = [
+        coalition.file
+        for coalition in (contents, *contents.other_coalitions)
+        if not coalition.is_former_coalition
+    ]
+    has_no_partners = all(len(file.current_members) == 1 for file in files)
+    if has_no_partners and importlib.util.find_spec("libp2p") is None:
+        return lambda _home, _handler: NullTransport()
     return create_libp2p_transport
 
 
@@ -341,10 +345,10 @@ def _start_logging(home: NodeDirectory, file: Path | None) -> None:
     home.require_private()
     config = read_config(home.config)
     try:
-        to = LogFileHandler(file) if file is not None else sys.stderr
+        destination = LogFileHandler(file) if file is not None else sys.stderr
     except OSError as exc:
         raise ConfigError(f"Cannot write to the log file {file}: {exc.strerror}") from exc
-    configure_log(config.log_level, to, config.log_format)
+    configure_log(config.log_level, destination, config.log_format)
     ignore_log_rotation_signals()
     log = structlog.get_logger("comity.node")
     log.info("node_starting", home=str(home.path.absolute()), version=__version__)

@@ -68,10 +68,12 @@ def backup(
     """
     from comity.node.maintenance.backup import write_backup
 
-    hand = at.load_signing_context()
-    hand.require_node_directory()
-    with show_progress("creating a backup", as_json=at.as_json) as shown:
-        manifest = write_backup(hand.home, file, force=force, new_secret=new_secret, told=shown.update)
+    signing = at.load_signing_context()
+    signing.require_node_directory()
+    with show_progress("creating a backup", as_json=at.as_json) as progress:
+        manifest = write_backup(
+            signing.home, file, force=force, new_secret=new_secret, on_progress=progress.update
+        )
     size = file.stat().st_size
     value = {
         "file": str(file),
@@ -138,20 +140,20 @@ def restore(
         raise ConfigError(
             "The node directory was specified twice. Use either the NODE_DIR argument or --home."
         )
-    hand = load_signing_context(place or home, passphrase_file)
+    signing = load_signing_context(place or home, passphrase_file)
     if confirm:
-        _confirm_restore(hand, as_json=as_json)
+        _confirm_restore(signing, as_json=as_json)
     elif file is None:
         raise ConfigError(
             "Specify the backup file to restore:",
             command="comity node restore FILE NODE_DIR --organization-key FILE",
         )
     else:
-        _restore_from_backup(hand, file, organization_key, days=days, as_json=as_json)
+        _restore_from_backup(signing, file, organization_key, days=days, as_json=as_json)
 
 
 def _restore_from_backup(
-    hand: SigningContext, file: Path, organization_key: str | None, *, days: int, as_json: bool
+    signing: SigningContext, file: Path, organization_key: str | None, *, days: int, as_json: bool
 ) -> None:
     from comity.node.coalition.epoch_signing import decode_epoch
     from comity.node.coalition.memberships import list_memberships
@@ -169,33 +171,33 @@ def _restore_from_backup(
             "The organization key is required to certify the restored node, and backups do not include it."
             " Specify it with --organization-key FILE."
         )
-    key = hand.resolve_key_location(organization_key)
+    key = signing.resolve_key_location(organization_key)
     if isinstance(key, SigningDevice):
         key.check_can_sign()
-    with show_progress("restoring", as_json=as_json) as shown, stage_restore(hand.home) as new_home:
-        manifest = unpack_backup(file, new_home, shown.update)
+    with show_progress("restoring", as_json=as_json) as progress, stage_restore(signing.home) as new_home:
+        manifest = unpack_backup(file, new_home, progress.update)
         create_missing_tokens(new_home)
-        renewed = renew_node_keys(SigningContext(new_home, hand.passphrase), key, days=days)
+        renewed = renew_node_keys(SigningContext(new_home, signing.passphrase), key, days=days)
         if isinstance(key, SigningDevice):
-            remember_device(new_home, key, hand.home)
+            remember_device(new_home, key, signing.home)
         record_restore(new_home, manifest.made)
-        aftermath = build_restore_report(new_home)
+        restore_state = build_restore_report(new_home)
     value = {
-        "home": str(hand.home.path),
+        "home": str(signing.home.path),
         "node": manifest.node,
         "made": manifest.made,
     } | convert_key_renewal_to_json(renewed)
-    value |= asdict(aftermath)
+    value |= asdict(restore_state)
     has_ballots = all(
-        decode_epoch(entry.file.epochs[-1]).ballot_keys for entry in list_memberships(hand.home)
+        decode_epoch(entry.file.epochs[-1]).ballot_keys for entry in list_memberships(signing.home)
     )
 
     def print_result(out: Console) -> None:
         out.print(
-            f"Restored {manifest.node} to {hand.home.path} as of {format_time(manifest.made)}, with a new node key."
+            f"Restored {manifest.node} to {signing.home.path} as of {format_time(manifest.made)}, with a new node key."
         )
-        print_key_renewal(out, hand, renewed)
-        _print_paused_items(out, hand, aftermath)
+        print_key_renewal(out, signing, renewed)
+        _print_paused_items(out, signing, restore_state)
         out.print("Make sure that the old node cannot start again.")
         if not has_ballots:
             out.print(
@@ -203,81 +205,81 @@ def _restore_from_backup(
                 " different draft of the same configuration version (epoch)."
             )
         out.print("Then check and start the restored node:")
-        out.print(f"  comity node doctor --home {hand.home.quoted_path}")
-        out.print(f"  comity node start --home {hand.home.quoted_path}")
+        out.print(f"  comity node doctor --home {signing.home.quoted_path}")
+        out.print(f"  comity node start --home {signing.home.quoted_path}")
         out.print(
             "Reapply the changes made since the backup. Then confirm the lists, credentials, shares,"
             " copies, and keys that are on hold:"
         )
-        out.print(f"  {format_confirm_command(hand.home)}")
+        out.print(f"  {format_confirm_command(signing.home)}")
 
     print_output(value, as_json, print_result)
 
 
-def _confirm_restore(hand: SigningContext, *, as_json: bool) -> None:
+def _confirm_restore(signing: SigningContext, *, as_json: bool) -> None:
     from comity.node.maintenance.restores import build_restore_report, confirm_restore
 
-    hand.require_node_directory()
-    aftermath = build_restore_report(hand.home)
+    signing.require_node_directory()
+    restore_state = build_restore_report(signing.home)
     if not as_json:
-        _print_paused_items(Console(), hand, aftermath)
-        if (aftermath.lists or aftermath.credentials) and sys.stdin.isatty():
+        _print_paused_items(Console(), signing, restore_state)
+        if (restore_state.lists or restore_state.credentials) and sys.stdin.isatty():
             require_confirmation(
                 "Are all of these lists up to date, and should all of these credentials be reactivated?"
             )
-        if aftermath.shares and sys.stdin.isatty():
+        if restore_state.shares and sys.stdin.isatty():
             require_confirmation("Allow these partners to fetch these assets again?")
-    is_new = confirm_restore(hand.home)
+    is_newly_confirmed = confirm_restore(signing.home)
     line = "Nothing in this node directory is waiting for confirmation."
-    if is_new and (aftermath.lists or aftermath.credentials):
+    if is_newly_confirmed and (restore_state.lists or restore_state.credentials):
         line = "Confirmed. The lists and credentials that were on hold are active again."
-    elif is_new:
+    elif is_newly_confirmed:
         line = "Confirmed. No lists or credentials were on hold."
-    if is_new:
-        line += " The listed shares have resumed." if aftermath.shares else ""
+    if is_newly_confirmed:
+        line += " The listed shares have resumed." if restore_state.shares else ""
         line += " Partners can receive copies and keys under the current rules."
-    value = {"home": str(hand.home.path), "confirmed": is_new} | asdict(aftermath)
+    value = {"home": str(signing.home.path), "confirmed": is_newly_confirmed} | asdict(restore_state)
     show_lines(value, as_json, line)
 
 
-def _print_paused_items(out: Console, hand: SigningContext, aftermath: RestoreReport) -> None:
+def _print_paused_items(out: Console, signing: SigningContext, restore_state: RestoreReport) -> None:
     from comity.node.maintenance.restores import format_revocation_command
 
-    for sentence in aftermath.undone:
-        out.print(sentence)
-    if aftermath.lists:
+    for message in restore_state.undone:
+        out.print(message)
+    if restore_state.lists:
         out.print(
             "These row filter lists may be out of date. Each is on hold until you rematerialize or confirm"
             " it:"
         )
-    for asset in aftermath.lists:
+    for asset in restore_state.lists:
         out.print(f"  {unescape_asset_names(asset)}")
-    if aftermath.credentials:
+    if restore_state.credentials:
         out.print(
             "These credentials may have been revoked or suspended since the backup. Each is on hold until"
             " you reissue or confirm it:"
         )
-    for credential in aftermath.credentials:
+    for credential in restore_state.credentials:
         out.print(f"  {shorten_id(credential.credential)} for {credential.subject} in {credential.coalition}")
-    if aftermath.shares:
+    if restore_state.shares:
         out.print(
             "These shares were restored from the backup but may have been stopped since then. They are on"
             " hold until you confirm them:"
         )
-    for share in aftermath.shares:
+    for share in restore_state.shares:
         name = AssetName.from_id(share.asset).unescaped_path
-        stop = f"comity share {quote_for_shell(name)} --stop --home {hand.home.quoted_path}"
+        stop = f"comity share {quote_for_shell(name)} --stop --home {signing.home.quoted_path}"
         out.print(
             f"  {name}, shared with {', '.join(share.to)}. To stop sharing, run this while the node is"
             " running:",
             f"    {stop}",
         )
-    if aftermath.taken_back:
+    if restore_state.taken_back:
         out.print(
             "This node still treats these credentials as revoked or suspended. Run the following commands"
             " to record that again:"
         )
-    for credential in aftermath.taken_back:
+    for credential in restore_state.taken_back:
         out.print(
-            f"  {credential.subject} ({credential.state}): {format_revocation_command(hand.home, credential)}"
+            f"  {credential.subject} ({credential.state}): {format_revocation_command(signing.home, credential)}"
         )

@@ -25,9 +25,9 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.os_utils.process_lock import find_listening_pid, is_node_process_running
 from comity.protocol.errors import ConfigError
 
-LOOK_EVERY_S: Final = 0.05
+POLL_INTERVAL_S: Final = 0.05
 """Seconds between two looks at a node that starts or stops."""
-STOP_S: Final = 60.0
+STOP_TIMEOUT_S: Final = 60.0
 """The timeout of `comity node stop`. A node ends after its current commit."""
 
 
@@ -36,7 +36,7 @@ def start_detached(home: NodeDirectory, log: Path, options: list[str], *, as_jso
 
     If the start fails, this command ends with the same error and status. Ctrl-C ends the start, too.
     """
-    words = [sys.executable, "-P", "-m", "comity.node.cli", "node", "start", "--json", *options]
+    argv = [sys.executable, "-P", "-m", "comity.node.cli", "node", "start", "--json", *options]
     # Unlike a pipe, a file still takes the node's output after this command has ended.
     with TemporaryFile() as output:
         try:
@@ -46,7 +46,7 @@ def start_detached(home: NodeDirectory, log: Path, options: list[str], *, as_jso
             raise ConfigError(f"Cannot write to the log file {log}: {exc.strerror}") from exc
         with errors:
             process = subprocess.Popen(  # noqa: S603  our own program
-                [*words, f"--home={home.path}", f"--log-file={log}"],
+                [*argv, f"--home={home.path}", f"--log-file={log}"],
                 stdin=None if "--until-eof" in options else subprocess.DEVNULL,
                 stdout=output,
                 stderr=errors,
@@ -78,9 +78,9 @@ def get_logout_warnings(root: Path = Path("/")) -> list[str]:
     """A warning if systemd's logind is set to end this user's processes at logout; otherwise empty."""
     folders = [root / top / "systemd" for top in ("usr/lib", "usr/local/lib", "run", "etc")]
     drop_ins = {file.name: file for folder in folders for file in folder.glob("logind.conf.d/*.conf")}
-    mains = [folder / "logind.conf" for folder in folders if (folder / "logind.conf").exists()]
+    main_configs = [folder / "logind.conf" for folder in folders if (folder / "logind.conf").exists()]
     text = ""
-    for file in (*mains[-1:], *map(drop_ins.__getitem__, sorted(drop_ins))):
+    for file in (*main_configs[-1:], *map(drop_ins.__getitem__, sorted(drop_ins))):
         with suppress(OSError):
             text += f"{file.read_text(errors='replace')}\n"
     # A comment shows the default with which this system's logind was built.
@@ -92,9 +92,16 @@ def get_logout_warnings(root: Path = Path("/")) -> list[str]:
     user = ""
     with suppress(KeyError):
         user = pwd.getpwuid(os.getuid()).pw_name
-    kills = settings.get("KillUserProcesses", "").lower() in ("yes", "y", "true", "t", "on", "1")
-    if only := settings.get("KillOnlyUsers", "").split():
-        kills = user in only
+    is_killed_at_logout = settings.get("KillUserProcesses", "").lower() in (
+        "yes",
+        "y",
+        "true",
+        "t",
+        "on",
+        "1",
+    )
+    if only_users := settings.get("KillOnlyUsers", "").split():
+        is_killed_at_logout = user in only_users
     if user in settings["KillExcludeUsers"].split():
         return []
     warning = (
@@ -102,19 +109,19 @@ def get_logout_warnings(root: Path = Path("/")) -> list[str]:
         " logout (KillUserProcesses in logind.conf). To keep the node running, run it as a service. See"
         " docs/operate.md."
     )
-    return [warning] if kills else []
+    return [warning] if is_killed_at_logout else []
 
 
 def _wait_for_json_line(process: subprocess.Popen[bytes], output: int) -> dict[str, Any]:
     """Wait for the first JSON object that a process prints; empty if the process ends without one."""
     while True:
-        has_ended = process.poll() is not None
+        has_exited = process.poll() is not None
         for line in os.pread(output, os.fstat(output).st_size, 0).split(b"\n")[:-1]:
             if line.startswith(b"{"):
                 return dict(json.loads(line))
-        if has_ended:
+        if has_exited:
             return {}
-        time.sleep(LOOK_EVERY_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
 def stop_node(home: NodeDirectory) -> bool:
@@ -124,24 +131,24 @@ def stop_node(home: NodeDirectory) -> bool:
 
     Raises:
         ConfigError: this user or container cannot signal the node.
-        NodeUnreachableError: the node still runs after `STOP_S`.
+        NodeUnreachableError: the node still runs after `STOP_TIMEOUT_S`.
     """
-    deadline, was_running, pid = time.monotonic() + STOP_S, False, None
+    deadline, was_running, pid = time.monotonic() + STOP_TIMEOUT_S, False, None
     while is_node_process_running(home.path):
         was_running = True
         if time.monotonic() > deadline:
-            cure = (
+            remedy = (
                 f"To force it to stop, run `kill -9 {pid}`."
                 if pid
                 else "It is not responding and may still be starting."
             )
             raise NodeUnreachableError(
-                f"The node in {home.path} is still running after {STOP_S:g} seconds.",
-                hint=(f"Check the node's log. {cure}"),
+                f"The node in {home.path} is still running after {STOP_TIMEOUT_S:g} seconds.",
+                hint=(f"Check the node's log. {remedy}"),
             )
         if pid is None:
             pid = _terminate_listening_process(home)
-        time.sleep(LOOK_EVERY_S)
+        time.sleep(POLL_INTERVAL_S)
     return was_running
 
 

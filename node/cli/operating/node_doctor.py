@@ -21,7 +21,12 @@ if TYPE_CHECKING:
 
 app = create_command_group()
 
-_MARKS: Final = {"ok": "ok       ", "warning": "warning  ", "wrong": "ERROR    ", "not tried": "skipped  "}
+_VERDICT_LABELS: Final = {
+    "ok": "ok       ",
+    "warning": "warning  ",
+    "wrong": "ERROR    ",
+    "not tried": "skipped  ",
+}
 
 
 @register_command(app, "doctor", "comity node doctor", "comity node doctor --home NODE_DIR --json")
@@ -34,19 +39,23 @@ def doctor(at: CommonOptions) -> None:
     from comity.node.maintenance.doctor import run_doctor
     from comity.node.node_dir.node_directory import find_node_directory
 
-    place = find_node_directory(find_local_node_directory(at.home) or at.home, os.environ)
-    findings = run_doctor(place, SystemClock(), os.environ)
-    wrong = any(finding.verdict == "wrong" for finding in findings)
-    value = {"home": str(place.path), "sound": not wrong, "checks": [asdict(finding) for finding in findings]}
+    home = find_node_directory(find_local_node_directory(at.home) or at.home, os.environ)
+    findings = run_doctor(home, SystemClock(), os.environ)
+    has_errors = any(finding.verdict == "wrong" for finding in findings)
+    value = {
+        "home": str(home.path),
+        "sound": not has_errors,
+        "checks": [asdict(finding) for finding in findings],
+    }
     print_output(value, at.as_json, lambda out: _print_findings(out, findings))
-    if wrong:
+    if has_errors:
         raise typer.Exit(NEGATIVE)
 
 
 def _print_findings(out: Console, findings: list[DoctorFinding]) -> None:
     for finding in findings:
-        about = f" {finding.about}:" if finding.about else ""
-        out.print(f"{_MARKS[finding.verdict]}  {finding.check}:{about} {finding.sentence}")
+        subject = f" {finding.about}:" if finding.about else ""
+        out.print(f"{_VERDICT_LABELS[finding.verdict]}  {finding.check}:{subject} {finding.sentence}")
         if finding.command and finding.verdict != "ok":
             out.print(VerbatimText(f"             {finding.command}"))
     verdicts: list[str] = [finding.verdict for finding in findings]

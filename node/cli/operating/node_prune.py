@@ -27,7 +27,7 @@ app = create_command_group()
 DAYS_MIN: Final = 30
 """An undecided intent is asked for during a week, and a permit is used within an hour."""
 MIB: Final = 1_048_576
-ASSETS_SHOWN: Final = 5
+ASSETS_SHOWN_MAX: Final = 5
 OutOfDateOption = Annotated[
     Path | None,
     declare_option(
@@ -133,41 +133,41 @@ def _prune_records(at: CommonOptions, older_than: int, *, yes: bool) -> None:
 
     home = at.load_signing_context().home
     path = home.resolve_store_path(read_config(home.config).store)
-    before = now() - older_than * DAY_S
+    cutoff = now() - older_than * DAY_S
     with open_store(path) as store:
-        if yes and not store.is_free:
+        if yes and not store.is_node_stopped:
             raise ConfigError(
                 "Nothing was removed, because the node is running. Stop the node, run this command again,"
                 " and then restart the node."
             )
-        with show_progress("reading the store", as_json=at.as_json) as shown:
-            planned = plan_pruning(store, before, shown.update)
+        with show_progress("reading the store", as_json=at.as_json) as progress:
+            prune_plan = plan_pruning(store, cutoff, progress.update)
         value: dict[str, Any] = {
-            "before": before,
-            "records": planned.records,
-            "decisions": planned.decisions,
-            "bytes": planned.bytes,
-            "decisions_stay": planned.stay,
-            "versions_stay": dict(planned.versions.most_common()),
+            "before": cutoff,
+            "records": prune_plan.records,
+            "decisions": prune_plan.decisions,
+            "bytes": prune_plan.bytes,
+            "decisions_stay": prune_plan.retained_intents,
+            "versions_stay": dict(prune_plan.versions.most_common()),
             "removed": False,
         }
         if not at.as_json:
             _print_prune_plan(Console(), value)
-        if not yes and not (at.is_interactive and planned.records and store.is_free):
-            left = (
+        if not yes and not (at.is_interactive and prune_plan.records and store.is_node_stopped):
+            not_removed_message = (
                 "Nothing was removed. To remove these records,"
-                f" {'add --yes' if store.is_free else 'stop the node first'}."
+                f" {'add --yes' if store.is_node_stopped else 'stop the node first'}."
             )
-            end = left if planned.records else "There is nothing to remove."
-            show_lines(value, at.as_json, end)
+            message = not_removed_message if prune_plan.records else "There is nothing to remove."
+            show_lines(value, at.as_json, message)
             return
         if not yes:
             require_confirmation("Remove these records?")
         with show_progress("removing records", as_json=at.as_json):
-            compacted = prune_stopped_node(home, store, planned)
+            compacted = prune_stopped_node(home, store, prune_plan)
     value |= {"removed": True, "store_bytes": path.stat().st_size, "compacted": compacted}
-    done = "Removed." if planned.records else "There was nothing to remove."
-    lines = [f"{done} The store is now {value['store_bytes'] / MIB:.1f} MiB."]
+    summary = "Removed." if prune_plan.records else "There was nothing to remove."
+    lines = [f"{summary} The store is now {value['store_bytes'] / MIB:.1f} MiB."]
     if not compacted:
         lines.append(
             "There is not enough free disk space to compact the store file. New records will reuse the"
@@ -188,7 +188,7 @@ def _print_prune_plan(out: Console, value: dict[str, Any]) -> None:
             "These old versions are retained because they are among an asset's two latest versions, or"
             " because other versions were derived from them:"
         )
-    for asset, count in versions[:ASSETS_SHOWN]:
+    for asset, count in versions[:ASSETS_SHOWN_MAX]:
         out.print(f"  {asset}: {format_count(count, 'version')}")
-    if len(versions) > ASSETS_SHOWN:
-        out.print(f"  and {format_count(len(versions) - ASSETS_SHOWN, 'other asset')}")
+    if len(versions) > ASSETS_SHOWN_MAX:
+        out.print(f"  and {format_count(len(versions) - ASSETS_SHOWN_MAX, 'other asset')}")

@@ -15,7 +15,7 @@ from comity.node.cli.terminal.output import Console, print_table, show_lines
 from comity.node.cli.terminal.progress import show_progress
 from comity.node.client import NodeClient
 from comity.node.client.governance_schemas import OutOfDateVersion
-from comity.node.messages.version_states import NOT_REACHED
+from comity.node.messages.version_states import DELETION_LIMITS_MESSAGE
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.duckdb.deletion import OutOfDateTables, delete_tables, find_out_of_date_tables
 from comity.steps.storage.files.deletion import (
@@ -25,8 +25,8 @@ from comity.steps.storage.files.deletion import (
     get_version_key,
 )
 
-_IN_DUCKDB: Final = "application/vnd.comity.table.v"
-_NO_FILE: Final = "application/vnd.comity."
+_DUCKDB_TABLE_PREFIX: Final = "application/vnd.comity.table.v"
+_NON_FILE_PREFIX: Final = "application/vnd.comity."
 """The beginnings of media types. A store cannot confirm the deletion of a version that another kind of store has."""
 
 
@@ -37,87 +37,104 @@ def delete_out_of_date_data(at: CommonOptions, store: Path, *, yes: bool) -> Non
             f"--out-of-date: {store} does not exist. Specify the IO manager's `base` directory or `database`"
             " file."
         )
-    hand, thing = at.load_signing_context(), "file" if store.is_dir() else "table"
-    client, own = hand.create_bridge_client(), hand.read_config().member
-    with show_progress(f"searching for out-of-date {thing}s", as_json=at.as_json):
-        old = {get_version_key(version): version for version in client.list_out_of_date_versions("store")}
-        old_files = _find_out_of_date(store.absolute(), client, old)
-    due = [
-        held
-        for held in old_files
-        if not held.doubt and (held.list_locations() or not held.version.is_deleted)
+    signing, noun = at.load_signing_context(), "file" if store.is_dir() else "table"
+    client, own_member = signing.create_bridge_client(), signing.read_config().member
+    with show_progress(f"searching for out-of-date {noun}s", as_json=at.as_json):
+        out_of_date = {
+            get_version_key(version): version for version in client.list_out_of_date_versions("store")
+        }
+        old_files = _find_out_of_date(store.absolute(), client, out_of_date)
+    to_delete = [
+        stored
+        for stored in old_files
+        if not stored.skip_reason and (stored.list_locations() or not stored.version.is_deleted)
     ]
-    here = {get_version_key(held.version) for held in old_files}
-    elsewhere = {key for key, version in old.items() if not version.is_deleted} - here
+    in_store = {get_version_key(stored.version) for stored in old_files}
+    elsewhere = {key for key, version in out_of_date.items() if not version.is_deleted} - in_store
     value: dict[str, Any] = {
         "versions": [
             {
                 "asset": v.asset,
                 "partition": v.partition,
                 "generation": v.generation,
-                "files": held.list_locations(),
+                "files": stored.list_locations(),
             }
-            for held in due
-            for v in [held.version]
+            for stored in to_delete
+            for v in [stored.version]
         ],
-        "left": [held.doubt for held in old_files if held.doubt],
+        "left": [stored.skip_reason for stored in old_files if stored.skip_reason],
         "elsewhere": sorted({asset for asset, *_ in elsewhere}),
         "removed": False,
     }
     if not at.as_json:
-        _print_deletion_plan(Console(), value, own)
-    if due and (yes or at.is_interactive):
+        _print_deletion_plan(Console(), value, own_member)
+    if to_delete and (yes or at.is_interactive):
         if not yes:
-            require_confirmation(f"Delete these {thing}s and notify your partners?")
-        with show_progress(f"deleting {thing}s", as_json=at.as_json) as shown:
-            deleted = _delete_versions(client, due, shown.update)
+            require_confirmation(f"Delete these {noun}s and notify your partners?")
+        with show_progress(f"deleting {noun}s", as_json=at.as_json) as progress:
+            deleted = _delete_versions(client, to_delete, progress.update)
         line = (
-            f"Deleted {format_count(deleted, thing)}. The node signed deletion records for"
-            f" {format_count(len(due), 'version')}."
+            f"Deleted {format_count(deleted, noun)}. The node signed deletion records for"
+            f" {format_count(len(to_delete), 'version')}."
         )
-        show_lines(value | {"removed": True}, at.as_json, line, NOT_REACHED)
+        show_lines(value | {"removed": True}, at.as_json, line, DELETION_LIMITS_MESSAGE)
     else:
         show_lines(
-            value, at.as_json, "Nothing was deleted. To delete the listed data, add --yes." if due else ""
+            value,
+            at.as_json,
+            "Nothing was deleted. To delete the listed data, add --yes." if to_delete else "",
         )
     if value["left"]:
         raise typer.Exit(NEGATIVE)
 
 
 def _find_out_of_date(
-    store: Path, client: NodeClient, old: Mapping[VersionKey, OutOfDateVersion]
+    store: Path, client: NodeClient, out_of_date: Mapping[VersionKey, OutOfDateVersion]
 ) -> Sequence[OutOfDateFiles | OutOfDateTables]:
     if not store.is_dir():
         return find_out_of_date_tables(
-            store, {key: old[key] for key in old if old[key].media_type.startswith(_IN_DUCKDB)}
+            store,
+            {
+                key: out_of_date[key]
+                for key in out_of_date
+                if out_of_date[key].media_type.startswith(_DUCKDB_TABLE_PREFIX)
+            },
         )
-    waiting = {
-        (kept.asset, kept.partition, digest)
-        for kept in client.list_retained_versions()
-        for digest in kept.digests
+    pending_results = {
+        (result.asset, result.partition, digest)
+        for result in client.list_retained_versions()
+        for digest in result.digests
     }
     return find_out_of_date_files(
-        store, {key: old[key] for key in old if not old[key].media_type.startswith(_NO_FILE)}, waiting
+        store,
+        {
+            key: out_of_date[key]
+            for key in out_of_date
+            if not out_of_date[key].media_type.startswith(_NON_FILE_PREFIX)
+        },
+        pending_results,
     )
 
 
 def _delete_versions(
     client: NodeClient,
-    due: Sequence[OutOfDateFiles | OutOfDateTables],
+    to_delete: Sequence[OutOfDateFiles | OutOfDateTables],
     progress: Callable[[str, int, int], object],
 ) -> int:
-    deleted = delete_tables(client, [version for version in due if isinstance(version, OutOfDateTables)])
-    for done, version in enumerate(due):
+    deleted = delete_tables(
+        client, [version for version in to_delete if isinstance(version, OutOfDateTables)]
+    )
+    for done, version in enumerate(to_delete):
         if isinstance(version, OutOfDateFiles):
-            progress("deleting files", done, len(due))
+            progress("deleting files", done, len(to_delete))
             deleted += version.delete(client)
     return deleted
 
 
-def _print_deletion_plan(out: Console, value: dict[str, Any], own: str) -> None:
+def _print_deletion_plan(out: Console, value: dict[str, Any], own_member: str) -> None:
     rows = (
         (
-            shorten_asset_name(format_asset_partition(version["asset"], version["partition"]), own),
+            shorten_asset_name(format_asset_partition(version["asset"], version["partition"]), own_member),
             version["generation"],
             file,
         )
@@ -129,5 +146,5 @@ def _print_deletion_plan(out: Console, value: dict[str, Any], own: str) -> None:
         out.print(f"Not deleted: {entry}")
     for entry in value["elsewhere"]:
         out.print(
-            f"{shorten_asset_name(entry, own)} has out-of-date versions, but they are not in this store."
+            f"{shorten_asset_name(entry, own_member)} has out-of-date versions, but they are not in this store."
         )

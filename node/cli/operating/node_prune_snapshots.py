@@ -28,14 +28,14 @@ from comity.steps.lakes.delta_history import DeltaHistory
 from comity.steps.lakes.history import TableHistory, redact_partition_values
 from comity.steps.lakes.iceberg_history import IcebergHistory
 from comity.steps.lakes.searching import WithheldDataSearch
-from comity.steps.storage.interfaces import LAKE_TABLE
+from comity.steps.storage.interfaces import LAKE_TABLE_MEDIA_TYPE
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
     from comity.node.client.explanation_responses import ExplainedIntent
     from comity.node.client.version_responses import LineageVersion
 
-_RECORD_IT: Final = (
+_RECORD_TABLE_HINT: Final = (
     "record the table's current state by running `comity adopt` or appending an empty table with"
     " `comity.step`"
 )
@@ -64,44 +64,47 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
         # The record lacks the columns that were withheld as copies, or by a class of the definition.
         in_table = {compute_column_key(escape_column_name(column)) for column in history.lake.schema.names}
         keys |= in_table.difference(map(compute_column_key, recorded))
-    lacking = b"".join(keys).hex()
-    permits.append(PermittedOutput(asset, "", "restrict", [], all_columns=True, withheld_keys=lacking))
+    withheld_keys = b"".join(keys).hex()
+    permits.append(PermittedOutput(asset, "", "restrict", [], all_columns=True, withheld_keys=withheld_keys))
     value: dict[str, Any] = {
         "table": history.lake.location,
         "recorded": is_recorded,
-        "snapshots": history.snapshots,
+        "snapshots": history.old_snapshot_count,
         "tags": list(history.tags),
     }
-    has_past = bool(old or history.snapshots or history.tags)
+    has_history = bool(old or history.old_snapshot_count or history.tags)
     if not at.as_json:
         tags = "".join(f", the tag {tag}" for tag in history.tags)
-        past = (
-            f"{format_count(history.snapshots, 'old snapshot')}{tags} and {format_count(len(old), 'file')} can be"
+        history_summary = (
+            f"{format_count(history.old_snapshot_count, 'old snapshot')}{tags} and"
+            f" {format_count(len(old), 'file')} can be"
             " deleted"
         )
-        Console().print(f"In {history.lake.name}, {past if has_past else 'there is nothing to remove'}.")
-    removes = has_past and (yes or at.is_interactive)
+        Console().print(
+            f"In {history.lake.name}, {history_summary if has_history else 'there is nothing to remove'}."
+        )
+    should_remove = has_history and (yes or at.is_interactive)
     if is_recorded is False:
-        removes = False
+        should_remove = False
     # After the expiry, no later run could name such files. Those of other tables have an owner.
-    value["outside"] = [redact_partition_values(file) for file in outside if file not in history.shared]
+    value["outside"] = [redact_partition_values(file) for file in outside if file not in history.shared_files]
     if value["outside"]:
-        removes = False
-    if removes and not yes:
+        should_remove = False
+    if should_remove and not yes:
         require_confirmation("Delete them? Earlier versions of the table will no longer be readable.")
-    with _translate_library_errors(name), show_progress("scanning files", as_json=at.as_json) as shown:
-        if removes:
-            old, history = history.prune_snapshots(shown.update), open_history()
+    with _translate_library_errors(name), show_progress("scanning files", as_json=at.as_json) as progress:
+        if should_remove:
+            old, history = history.prune_snapshots(progress.update), open_history()
         withheld = list(map(unescape_column_name, _list_forbidden_columns(versions[0]) if versions else ()))
-        search = WithheldDataSearch(history, permits, withheld, frozenset(() if removes else old))
+        search = WithheldDataSearch(history, permits, withheld, frozenset(() if should_remove else old))
         findings, elsewhere = (
-            search.scan_files(shown.update),
+            search.scan_files(progress.update),
             [*outside, *history.describe_unsearched_locations()],
         )
-    codes = {term.code for permitted in permits for term in permitted.obligations}
+    codes = {obligation.code for permitted in permits for obligation in permitted.obligations}
     value |= {
         "files": list(map(redact_partition_values, old)),
-        "removed": removes,
+        "removed": should_remove,
         "searched": len(search.searched),
         "findings": [
             asdict(finding) | {"file": redact_partition_values(finding.file)} for finding in findings
@@ -109,7 +112,9 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
         "not_searched": list(map(redact_partition_values, [*search.list_unsearched_files(), *elsewhere])),
         "not_checked": sorted(codes - {*REPLACEMENTS, WITHOUT_FLAGGED}),
     }
-    print_output(value, at.as_json, lambda out: _print_prune_result(out, value, asset, has_past=has_past))
+    print_output(
+        value, at.as_json, lambda out: _print_prune_result(out, value, asset, has_history=has_history)
+    )
     if any((findings, elsewhere, is_recorded is False)):
         raise typer.Exit(NEGATIVE)
 
@@ -152,12 +157,12 @@ def _collect_permitted_outputs(
     at: CommonOptions, asset: str, versions: list[LineageVersion]
 ) -> list[PermittedOutput]:
     """The permit that the asset would get now, and that of its newest version."""
-    form = build_step_request(None, StepOptions((asset,)))
+    request = build_step_request(None, StepOptions((asset,)))
     if versions:
         newest = versions[0]
-        form = rebuild_step_request(asset, versions)
+        request = rebuild_step_request(asset, versions)
         # The table's columns keep the classes and the masks that they have got as copies, or from declared sources.
-        outputs = [replace(output, keeps_rows=True) for output in form.outputs]
+        outputs = [replace(output, keeps_rows=True) for output in request.outputs]
         copies = [
             ColumnCopy(copy["asset"], copy["column"], copy["source"], [])
             for intent in at.load_signing_context()
@@ -165,21 +170,26 @@ def _collect_permitted_outputs(
             .get_explanation(newest["actuation"])["intents"]
             for copy in intent["column_copies"]
         ]
-        form = replace(form, outputs=outputs, column_copies=copies)
-    answer = at.load_signing_context().create_bridge_client().explain(form)
-    permits = [*answer.outputs, *(permitted for lifted in answer.lifted for permitted in lifted)]
+        request = replace(request, outputs=outputs, column_copies=copies)
+    response = at.load_signing_context().create_bridge_client().explain(request)
+    permits = [
+        *response.outputs,
+        *(permitted for unblocked_outputs in response.lifted for permitted in unblocked_outputs),
+    ]
     if versions:
         version = versions[0]
         # Without today's classes, only the recorded columns are known to be permitted.
         columns = [] if permits else [unescape_column_name(name) for name in version["columns"]]
         withheld = _list_forbidden_columns(version) if permits else []
         keys = "".join(compute_column_key(name).hex() for name in withheld)
-        terms = [
-            CodedReason(term["code"], restore_column_names(term["parameters"]))
-            for term in version.get("obligations", [])
-            if term["code"] != WITHOUT_CLASS
+        obligations = [
+            CodedReason(obligation["code"], restore_column_names(obligation["parameters"]))
+            for obligation in version.get("obligations", [])
+            if obligation["code"] != WITHOUT_CLASS
         ]
-        permits.append(PermittedOutput(version["asset"], "", "restrict", columns, not keys, terms, keys))
+        permits.append(
+            PermittedOutput(version["asset"], "", "restrict", columns, not keys, obligations, keys)
+        )
     if not permits:
         raise ConfigError(
             f"--asset: {asset} has no records and is not permitted by any policy. Specify the asset that is"
@@ -192,7 +202,7 @@ def _matches_recorded_version(history: TableHistory, versions: list[LineageVersi
     """Whether the table is the newest version; None if no record hashes the files of the whole table."""
     if not versions or versions[0]["partition"]:
         return None
-    if not versions[0]["media_type"].startswith(LAKE_TABLE):
+    if not versions[0]["media_type"].startswith(LAKE_TABLE_MEDIA_TYPE):
         return None
     return history.lake.measure_content().digest == versions[0]["digest"]
 
@@ -213,13 +223,13 @@ def _translate_library_errors(name: str) -> Generator[None]:
         ) from None
 
 
-def _print_prune_result(out: Console, value: dict[str, Any], asset: str, *, has_past: bool) -> None:
+def _print_prune_result(out: Console, value: dict[str, Any], asset: str, *, has_history: bool) -> None:
     if value["removed"]:
         out.print(f"Deleted {format_count(len(value['files']), 'file')}.")
     elif value["recorded"] is False:
         out.print(
             f"Nothing was deleted, because the table does not match the recorded version of {asset}. First,"
-            f" {_RECORD_IT}."
+            f" {_RECORD_TABLE_HINT}."
         )
     elif value["outside"]:
         out.print(
@@ -227,21 +237,23 @@ def _print_prune_result(out: Console, value: dict[str, Any], asset: str, *, has_
             " outside the table's directory. Delete any of those files that no other table needs, and then"
             " prune again. Alternatively, prune the table with its own engine."
         )
-    elif has_past:
+    elif has_history:
         out.print("Nothing was deleted. To delete the old snapshots and files, add --yes.")
     out.print(f"Scanned {format_count(value['searched'], 'remaining file')} containing rows or statistics.")
     if not value["findings"]:
-        partly = "No withheld data was found in those files, but the scan was incomplete."
-        out.print(partly if value["not_searched"] else "No withheld data was found in those files.")
+        incomplete_message = "No withheld data was found in those files, but the scan was incomplete."
+        out.print(
+            incomplete_message if value["not_searched"] else "No withheld data was found in those files."
+        )
     for is_current, remedy in dict.fromkeys(map(itemgetter("current", "remedy"), value["findings"])):
-        alike = (finding for finding in value["findings"] if finding["remedy"] == remedy)
+        matching_findings = (finding for finding in value["findings"] if finding["remedy"] == remedy)
         rows = (
             (finding["file"], ", ".join(finding["columns"]) or "may contain deleted rows")
-            for finding in alike
+            for finding in matching_findings
         )
         print_table(out, ("CURRENT FILE" if is_current else "FILE", "WITHHELD DATA"), rows, "")
         if is_current:
-            out.print(f"To rewrite these files: {remedy}", f"Then {_RECORD_IT}, and prune again.")
+            out.print(f"To rewrite these files: {remedy}", f"Then {_RECORD_TABLE_HINT}, and prune again.")
         else:
             out.print(remedy)
     for file in value["not_searched"]:

@@ -27,13 +27,17 @@ if TYPE_CHECKING:
 
 app = create_command_group()
 
-POLL_S: Final = 0.2
+POLL_INTERVAL_S: Final = 0.2
 WITHIN_S_MAX: Final = 3_600.0
-_PRINTED_APART: Final = ("quorum", "node", "engine", "peer", "log", "coalition")
+_CHECKS_PRINTED_SEPARATELY: Final = ("quorum", "node", "engine", "peer", "log", "coalition")
 
 
 @register_command(
-    app, "status", "comity node status", "comity node status --until all --within 30 --json", in_each=True
+    app,
+    "status",
+    "comity node status",
+    "comity node status --until all --within 30 --json",
+    per_coalition=True,
 )
 def status(
     at: CommonOptions,
@@ -59,52 +63,56 @@ def status(
     the node responds, even if a quorum is unavailable, and it works for any number of coalitions.
     """
     from comity.node.client import NodeError
-    from comity.node.core.covered_assets import OUT
+    from comity.node.core.covered_assets import GOVERNANCE_MISSING
 
     if (
         at.as_json
         and until is None
         and not at.coalition
-        and at.load_signing_context().home.undecided is not None
+        and at.load_signing_context().home.selection_error is not None
     ):
         print_json(_fetch_statuses(at))
         return
     try:
-        with show_progress("waiting", as_json=at.as_json) as shown:
-            view = wait_for_status(
+        with show_progress("waiting", as_json=at.as_json) as progress:
+            node_status = wait_for_status(
                 at.load_signing_context().create_reader_client(),
                 until,
                 within if until is not None else 0.0,
-                shown.update,
+                progress.update,
             )
     except NodeError as exc:
-        if exc.code == OUT and until is not None:
+        if exc.code == GOVERNANCE_MISSING and until is not None:
             # This coalition decides nothing, however well the others do.
             exit_with_error(exc, as_json=at.as_json)
         raise
-    is_late = until is not None and not _is_wait_condition_met(view, until)
+    timed_out = until is not None and not _is_wait_condition_met(node_status, until)
 
     def print_result(out: Console) -> None:
-        _print_node_status(out, view)
-        for coalition in view.get("coalitions_out", ()):
+        _print_node_status(out, node_status)
+        for coalition in node_status.get("coalitions_out", ()):
             out.print(f"Coalition {coalition['name']} is unavailable: {coalition['problem']}")
-        if until is not None and is_late:
-            _print_timeout_advice(out, view, until)
+        if until is not None and timed_out:
+            _print_timeout_advice(out, node_status, until)
 
-    print_output(view, at.as_json, print_result)
-    if is_late:
+    print_output(node_status, at.as_json, print_result)
+    if timed_out:
         raise typer.Exit(NEGATIVE)
 
 
 def _fetch_statuses(at: CommonOptions) -> CoalitionStatuses:
     """Fetch every coalition's status. An unavailable one is only listed: the node still serves the others."""
     from comity.node.client import NodeError
-    from comity.node.client.coalition_choice import UNKNOWN, filter_active_coalitions, get_coalition_label
+    from comity.node.client.coalition_choice import (
+        UNKNOWN_COALITION_CODE,
+        filter_active_coalitions,
+        get_coalition_label,
+    )
     from comity.node.coalition.memberships import list_all_coalitions
-    from comity.node.core.covered_assets import OUT
+    from comity.node.core.covered_assets import GOVERNANCE_MISSING
 
-    hand = at.load_signing_context()
-    client, coalitions = hand.create_reader_client(), list(list_all_coalitions(hand.home).values())
+    signing = at.load_signing_context()
+    client, coalitions = signing.create_reader_client(), list(list_all_coalitions(signing.home).values())
     result: CoalitionStatuses = {"statuses": {}, "unavailable": {}}
     for entry in filter_active_coalitions(coalitions):
         name = get_coalition_label(entry, coalitions)
@@ -112,7 +120,7 @@ def _fetch_statuses(at: CommonOptions) -> CoalitionStatuses:
             result["statuses"][name] = client.with_coalition(entry.coalition or entry.name).get_status()
         except NodeError as exc:
             # UNKNOWN: the coalition was just joined, and the node has not loaded it yet.
-            if exc.code not in (OUT, UNKNOWN):
+            if exc.code not in (GOVERNANCE_MISSING, UNKNOWN_COALITION_CODE):
                 raise
             result["unavailable"][name] = exc.message
     return result
@@ -127,24 +135,24 @@ def wait_for_status(
 
     deadline = time.monotonic() + within_s
     while True:
-        late = time.monotonic() >= deadline
+        timed_out = time.monotonic() >= deadline
         try:
             state = client.get_status()
         except NodeNotRunningError as exc:
             # The user may have started the node a moment ago.
-            if late and until is not None and isinstance(exc, NodeStartingError):
+            if timed_out and until is not None and isinstance(exc, NodeStartingError):
                 raise NodeStartingError(
                     f"Timed out after {within_s:g} seconds: {exc.message}",
                     hint="A node can be slow to start on a busy machine. Use --within to wait longer.",
                 ) from None
-            if late:
+            if timed_out:
                 raise
             on_wait("waiting for the node to start")
         else:
-            if late or until is None or _is_wait_condition_met(state, until) or not _is_member(state):
+            if timed_out or until is None or _is_wait_condition_met(state, until) or not _is_member(state):
                 return state
             on_wait(f"waiting: {_describe_wait_reason(state, until)}")
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
 def _is_member(status: NodeStatus) -> bool:
@@ -172,9 +180,9 @@ def _describe_wait_reason(status: NodeStatus, until: str) -> str:
         return "the node's disk was reverted to an earlier state, so no decisions can be made"
     if status.get("undecidable") and status["reachable"] >= status["quorum"]:
         return "some members cannot connect to each other, so no decisions can be made"
-    wanted = status["quorum"] if until == "quorum" else len(status["members"])
-    if status["reachable"] < wanted:
-        return f"{format_count(status['reachable'], 'member')} reachable, {wanted} required"
+    required = status["quorum"] if until == "quorum" else len(status["members"])
+    if status["reachable"] < required:
+        return f"{format_count(status['reachable'], 'member')} reachable, {required} required"
     if until == "quorum" and not status["quorum_reachable"]:
         return _describe_uncounted_votes(status)
     return "the node is still syncing records from other members and cannot vote yet"
@@ -192,8 +200,10 @@ def _describe_quorum(status: NodeStatus) -> str:
 
 def _describe_uncounted_votes(status: NodeStatus) -> str:
     """Return which members are in reach, but cast votes that do not count. So the others are no quorum."""
-    silent = [peer["member"] for peer in status["members"] if peer["connected"] and not peer["counted"]]
-    return f"votes from {', '.join(silent)} are not being counted, so no decisions can be made"
+    uncounted_members = [
+        peer["member"] for peer in status["members"] if peer["connected"] and not peer["counted"]
+    ]
+    return f"votes from {', '.join(uncounted_members)} are not being counted, so no decisions can be made"
 
 
 def _print_timeout_advice(out: Console, status: NodeStatus, until: str) -> None:
@@ -201,12 +211,17 @@ def _print_timeout_advice(out: Console, status: NodeStatus, until: str) -> None:
     if not _is_member(status):
         return
     out.print(f"Timed out: {_describe_wait_reason(status, until)}.")
-    away = [member["member"] for member in status["members"] if not member["connected"]]
-    is_in_reach = status["reachable"] >= status["quorum"]
-    if is_in_reach and (status.get("undecidable") or (until == "quorum" and not status["quorum_reachable"])):
+    unreachable_members = [member["member"] for member in status["members"] if not member["connected"]]
+    is_quorum_connected = status["reachable"] >= status["quorum"]
+    if is_quorum_connected and (
+        status.get("undecidable") or (until == "quorum" and not status["quorum_reachable"])
+    ):
         out.print("To see the cause and how to fix it, run:", "  comity node status")
-    elif away:
-        out.print(f"Ask {', '.join(away)} to check that their nodes are running:", "  comity node status")
+    elif unreachable_members:
+        out.print(
+            f"Ask {', '.join(unreachable_members)} to check that their nodes are running:",
+            "  comity node status",
+        )
         out.print("If they are running, diagnose the problem on both sides with:", "  comity node doctor")
     else:
         out.print(
@@ -215,12 +230,13 @@ def _print_timeout_advice(out: Console, status: NodeStatus, until: str) -> None:
         )
 
 
-def _explain_not_voting(others: int) -> str:
+def _explain_not_voting(members_to_sync: int) -> str:
     """Say why a member's node does not vote yet. `others` are the members whose records it needs."""
-    if not others:
+    if not members_to_sync:
         return "The node has just started and will begin voting in a few seconds."
     return (
-        f"The node cannot vote until it has synced records from {format_count(others, 'other member')}. It will"
+        "The node cannot vote until it has synced records from"
+        f" {format_count(members_to_sync, 'other member')}. It will"
         " not vote on requests made before it started."
     )
 
@@ -228,8 +244,8 @@ def _explain_not_voting(others: int) -> str:
 def _print_voting_blockers(out: Console, status: NodeStatus) -> None:
     if status.get("undecidable"):
         out.print(f"No decisions can be made: {status['undecidable']}")
-    for sentence in status.get("meeting", ()):
-        out.print(f"Connections: {sentence}")
+    for message in status.get("meeting", ()):
+        out.print(f"Connections: {message}")
     if not status["votes"] and not _is_disk_reverted(status):
         out.print(_explain_not_voting(status["quorum"] - 1))
     if not status["governance_complete"]:
@@ -278,13 +294,13 @@ def _print_node_status(out: Console, status: NodeStatus) -> None:
         ),
         "",
     )
-    away = [
+    unreachable_members = [
         member["member"]
         for member in status["members"]
         if not (member["connected"] or member["problem"] or member.get("dials_out"))
     ]
-    if away:
-        out.print(f"Ask {' and '.join(away)} to check that their node is running.")
+    if unreachable_members:
+        out.print(f"Ask {' and '.join(unreachable_members)} to check that their node is running.")
         out.print(
             "If a member's address has changed, get the coalition.toml file from its node directory and run:"
         )
@@ -300,20 +316,24 @@ def _print_node_status(out: Console, status: NodeStatus) -> None:
         _print_misbehavior(out, name, proofs, counted=True)
     # The lines above have the problems of members and votes.
     for problem in (
-        problem for problem in status.get("problems", ()) if problem["check"] not in _PRINTED_APART
+        problem
+        for problem in status.get("problems", ())
+        if problem["check"] not in _CHECKS_PRINTED_SEPARATELY
     ):
         out.print(f"Problem: {problem['sentence']}")
         if problem["command"]:
             out.print(f"  {problem['command']}")
     if log := status.get("log"):
         _print_log_status(out, log)
-    listed = ", ".join(f"{count} {standing}" for standing, count in status["intents"].items())
-    out.print(f"Your organization's intents: {listed or 'none'}.")
-    for waits in status["waiting"]:
-        needs = " and ".join(format_reason(need) for need in waits["needs"])
+    intent_counts = ", ".join(
+        f"{count} {intent_status}" for intent_status, count in status["intents"].items()
+    )
+    out.print(f"Your organization's intents: {intent_counts or 'none'}.")
+    for waiting_intent in status["waiting"]:
+        needs = " and ".join(format_reason(need) for need in waiting_intent["needs"])
         out.print(
-            f"  {shorten_id(waits['intent'])} {waits['standing']}: {' '.join(waits['assets'])}"
-            + (f"; requires {needs}" if needs else "")
+            f"  {shorten_id(waiting_intent['intent'])} {waiting_intent['standing']}:"
+            f" {' '.join(waiting_intent['assets'])}" + (f"; requires {needs}" if needs else "")
         )
     if status["waiting"]:
         out.print("Run `comity waiting` to see why these intents are waiting and what to do.")
@@ -325,21 +345,21 @@ def _print_log_status(out: Console, log: LogStatus) -> None:
         out.print(f"Witnesses that are not cosigning the log: {', '.join(failing)}.")
 
 
-def _print_misbehavior(out: Console, member: str, misbehaviour: MemberMisbehavior, *, counted: bool) -> None:
-    proofs = misbehaviour["proofs"]
+def _print_misbehavior(out: Console, member: str, misbehavior: MemberMisbehavior, *, counted: bool) -> None:
+    proofs = misbehavior["proofs"]
     rules = ", ".join(sorted({proof["rule"] for proof in proofs}))
-    held = (
+    proof_summary = (
         "This node has 1 proof"
-        if misbehaviour["count"] == 1
-        else f"This node has {misbehaviour['count']} proofs"
+        if misbehavior["count"] == 1
+        else f"This node has {misbehavior['count']} proofs"
     )
     if not counted and rules != "two_histories":
-        held += (
+        proof_summary += (
             ". The member's votes do not count toward a quorum until the next configuration version (epoch)"
         )
-    out.print(f"{member} has signed contradictory records ({rules}). {held}.")
-    if "two_histories" in misbehaviour:
-        out.print(f"{misbehaviour['two_histories'].removesuffix('.')}.")
+    out.print(f"{member} has signed contradictory records ({rules}). {proof_summary}.")
+    if "two_histories" in misbehavior:
+        out.print(f"{misbehavior['two_histories'].removesuffix('.')}.")
     first = shorten_id(proofs[0]["id"])
     out.print(
         "To export a proof that anyone can verify, run:",

@@ -19,7 +19,7 @@ def page(
         declare_flag(
             "--read-only",
             "Grant read-only access, so that the browser cannot submit signed records.",
-            former="--look-only",
+            former_name="--look-only",
         ),
     ] = False,
 ) -> None:
@@ -34,12 +34,14 @@ def page(
     Logging in does not allow anyone to sign records. Approvers use their own private keys, in the browser, to
     sign approvals.
     """
-    hand = at.load_signing_context()
-    link = (hand.create_reader_client() if look_only else hand.create_operator_client()).create_web_ui_link()
-    does = (
+    signing = at.load_signing_context()
+    link = (
+        signing.create_reader_client() if look_only else signing.create_operator_client()
+    ).create_web_ui_link()
+    access_note = (
         "The session is read-only"
         if link["role"] == "reader"
         else "The session can view records and submit records signed in the browser"
     )
-    advice = f"Open this link within {link['seconds']} seconds. It can be used once, in one browser. {does}."
+    advice = f"Open this link within {link['seconds']} seconds. It can be used once, in one browser. {access_note}."
     show_lines(link, at.as_json, link["link"], advice)

@@ -30,7 +30,7 @@ def renew(
         declare_flag(
             "--let-expire",
             "Silence expiration warnings for the specified items instead of renewing them.",
-            former="--let-end",
+            former_name="--let-end",
         ),
     ] = False,
     key: Annotated[
@@ -68,4 +68,4 @@ def renew(
             "--let-expire requires the ID or name of at least one item. To list expiring items, run:",
             command="comity renew --check",
         )
-    renew_expiring_items(at, names or [], key, lets_end=let_end, check=check, yes=yes)
+    renew_expiring_items(at, names or [], key, let_expire=let_end, check=check, yes=yes)

@@ -17,7 +17,7 @@ from comity.node.cli.terminal.formatting import format_count, format_time_to_min
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, print_output, print_table, print_warnings
 from comity.node.client import NodeError, NodeNotRunningError
-from comity.node.client.expiry_schemas import RENEWAL_S, ExpiringItem
+from comity.node.client.expiry_schemas import RENEWAL_WINDOW_S, ExpiringItem
 from comity.node.coalition.expiry_messages import format_renewal_command
 from comity.node.maintenance import expiry_renewal
 from comity.node.maintenance.key_renewal import get_coalition_identity
@@ -37,9 +37,9 @@ ALL: Final = "all"
 class _RenewalRow:
     """An ending, with the home for its coalition, and what the command does with it."""
 
-    hand: SigningContext
+    signing: SigningContext
     coalition: str
-    ending: ExpiringItem
+    item: ExpiringItem
     action: Literal["renew", "let end", "none"] = "none"
     is_done: bool = False
     until: int = 0
@@ -48,37 +48,37 @@ class _RenewalRow:
 
     @property
     def is_due(self) -> bool:
-        return self.ending.is_noticed and self.ending.is_due(now(), RENEWAL_S)
+        return self.item.is_noticed and self.item.is_due(now(), RENEWAL_WINDOW_S)
 
 
 def renew_expiring_items(
-    at: SigningOptions, names: Sequence[str], key: Path | None, *, lets_end: bool, check: bool, yes: bool
+    at: SigningOptions, names: Sequence[str], key: Path | None, *, let_expire: bool, check: bool, yes: bool
 ) -> None:
-    hand = at.load_signing_context()
-    hand.require_node_directory()
-    known, is_running, failures = _fetch_expiring_items(
-        hand, [hand] if at.coalition else list_coalition_contexts(hand)
+    signing = at.load_signing_context()
+    signing.require_node_directory()
+    all_rows, is_running, failures = _fetch_expiring_items(
+        signing, [signing] if at.coalition else list_coalition_contexts(signing)
     )
     print_warnings(failures, strict=False)
-    for row in (row for name in names for row in _find_rows_by_name(known, name)):
-        row.action = "let end" if lets_end else "renew"
-    for row in known:
-        if not lets_end and row.is_due and row.ending.is_default:
+    for row in (row for name in names for row in _find_rows_by_name(all_rows, name)):
+        row.action = "let end" if let_expire else "renew"
+    for row in all_rows:
+        if not let_expire and row.is_due and row.item.is_default:
             row.action = "renew"
-    rows = [row for row in known if row.is_due or row.action != "none"]
+    rows = [row for row in all_rows if row.is_due or row.action != "none"]
     chosen = [row for row in rows if row.action != "none"]
     may_act = not check and (yes or at.is_interactive)
     if not at.as_json:
-        _print_renewal_plan(Console(), rows, known)
+        _print_renewal_plan(Console(), rows, all_rows)
     if chosen and may_act and not yes:
-        things = format_count(len(chosen), "item")
+        item_count = format_count(len(chosen), "item")
         require_confirmation(
-            f"Let {things} expire without further warnings?"
-            if lets_end
-            else f"Renew {things} with the same terms?"
+            f"Let {item_count} expire without further warnings?"
+            if let_expire
+            else f"Renew {item_count} with the same terms?"
         )
-    if may_act and lets_end:
-        add_expiry_dismissals(hand.home, (row.ending.id for row in chosen))
+    if may_act and let_expire:
+        add_expiry_dismissals(signing.home, (row.item.id for row in chosen))
         for row in chosen:
             row.is_done = True
     elif may_act:
@@ -94,20 +94,20 @@ def renew_expiring_items(
 
 
 def _fetch_expiring_items(
-    hand: SigningContext, hands: Sequence[SigningContext]
+    signing: SigningContext, signing_contexts: Sequence[SigningContext]
 ) -> tuple[list[_RenewalRow], bool, list[str]]:
     """The endings in some coalitions, whether the node runs, and a sentence for each coalition that gave none."""
     rows, failures = list[_RenewalRow](), list[str]()
-    hand.wait_for_node_startup()
-    for within in hands:
-        name = within.read_coalition_file().name
+    signing.wait_for_node_startup()
+    for coalition_signing in signing_contexts:
+        name = coalition_signing.read_coalition_file().name
         try:
             rows += (
-                _RenewalRow(within, name, ending)
-                for ending in within.create_reader_client().list_expiring_items()
+                _RenewalRow(coalition_signing, name, item)
+                for item in coalition_signing.create_reader_client().list_expiring_items()
             )
         except NodeNotRunningError:
-            return _read_items_from_stopped_node(hand.home, hands)
+            return _read_items_from_stopped_node(signing.home, signing_contexts)
         except NodeError as exc:
             failures.append(
                 f"Could not get the expiring items in {name} from the node. Restart the node and try again."
@@ -117,44 +117,45 @@ def _fetch_expiring_items(
 
 
 def _read_items_from_stopped_node(
-    home: NodeDirectory, hands: Sequence[SigningContext]
+    home: NodeDirectory, signing_contexts: Sequence[SigningContext]
 ) -> tuple[list[_RenewalRow], bool, list[str]]:
     from comity.node.coalition.expiring_items import list_expiring_items
     from comity.node.offline_signing import open_stopped_node
 
     rows, failures = list[_RenewalRow](), list[str]()
-    with open_stopped_node(home) as opened:
-        cores = {core.coalition: core for core in opened.values()}
-        for within in hands:
-            core, name = cores.get(within.read_coalition_id()), within.read_coalition_file().name
+    with open_stopped_node(home) as open_cores:
+        cores = {core.coalition: core for core in open_cores.values()}
+        for coalition_signing in signing_contexts:
+            core, name = (
+                cores.get(coalition_signing.read_coalition_id()),
+                coalition_signing.read_coalition_file().name,
+            )
             if core is None:
                 failures.append(f"Could not open coalition {name}. Run `comity node doctor` to find out why.")
             else:
                 rows += (
-                    _RenewalRow(within, name, ending)
-                    for ending in list_expiring_items(core, for_renewal=True)
+                    _RenewalRow(coalition_signing, name, item)
+                    for item in list_expiring_items(core, for_renewal=True)
                 )
     return rows, False, failures
 
 
-def _find_rows_by_name(known: Sequence[_RenewalRow], name: str) -> list[_RenewalRow]:
+def _find_rows_by_name(all_rows: Sequence[_RenewalRow], name: str) -> list[_RenewalRow]:
     """The rows with an id or a name. A name means the things that are due, if any of them is."""
     if name == ALL:
-        return [row for row in known if row.is_due]
+        return [row for row in all_rows if row.is_due]
     by_id = [
         row
-        for row in known
-        if (is_record_id_prefix(name) or is_record_id(name)) and row.ending.id.startswith(name)
+        for row in all_rows
+        if (is_record_id_prefix(name) or is_record_id(name)) and row.item.id.startswith(name)
     ]
     by_name = [
-        row
-        for row in known
-        if name in (row.ending.name, row.ending.name.removeprefix(f"{row.ending.member}/"))
+        row for row in all_rows if name in (row.item.name, row.item.name.removeprefix(f"{row.item.member}/"))
     ]
     rows = (
         by_id
         or [row for row in by_name if row.is_due]
-        or [row for row in by_name if row.ending.is_noticed]
+        or [row for row in by_name if row.item.is_noticed]
         or by_name
     )
     if not rows:
@@ -169,26 +170,35 @@ def _find_rows_by_name(known: Sequence[_RenewalRow], name: str) -> list[_Renewal
 def _renew_rows(
     at: SigningOptions, rows: Sequence[_RenewalRow], key: Path | None, *, is_running: bool
 ) -> None:
-    by_hand = defaultdict[SigningContext, list[_RenewalRow]](list)
+    rows_by_context = defaultdict[SigningContext, list[_RenewalRow]](list)
     for row in rows:
-        row.problem = row.ending.obstacle
-        if not row.problem and row.ending.needs_key == "organization":
-            by_hand[row.hand].append(row)
+        row.problem = row.item.obstacle
+        if not row.problem and row.item.needs_key == "organization":
+            rows_by_context[row.signing].append(row)
     signed: list[tuple[SigningContext, list[tuple[ExpiringItem, SignedRecord, int]]]] = []
-    author: SigningIdentity | None = None
-    for hand, own in by_hand.items():
-        author = author or hand.load_organization_identity(at.organization_key, hand.read_coalition_id())
-        with _record_error_on_rows(own):
-            within = get_coalition_identity(author, hand, at.organization_key)
-            signed.append((hand, expiry_renewal.sign_renewals(hand, within, [row.ending for row in own])))
-    # Nothing is written before the last signature: the key may be in a device that fails.
-    for hand, successors in signed:
-        with _record_error_on_rows(by_hand[hand]):
-            expiry_renewal.deliver_renewals(
-                hand, [record for _, record, _ in successors], is_running=is_running
+    identity: SigningIdentity | None = None
+    for signing, context_rows in rows_by_context.items():
+        identity = identity or signing.load_organization_identity(
+            at.organization_key, signing.read_coalition_id()
+        )
+        with _record_error_on_rows(context_rows):
+            coalition_identity = get_coalition_identity(identity, signing, at.organization_key)
+            signed.append(
+                (
+                    signing,
+                    expiry_renewal.sign_renewals(
+                        signing, coalition_identity, [row.item for row in context_rows]
+                    ),
+                )
             )
-            for ending, record, until in successors:
-                row = next(row for row in by_hand[hand] if row.ending is ending)
+    # Nothing is written before the last signature: the key may be in a device that fails.
+    for signing, successors in signed:
+        with _record_error_on_rows(rows_by_context[signing]):
+            expiry_renewal.deliver_renewals(
+                signing, [record for _, record, _ in successors], is_running=is_running
+            )
+            for item, record, until in successors:
+                row = next(row for row in rows_by_context[signing] if row.item is item)
                 row.is_done, row.successor, row.until = True, record.id.hex(), until
     for row in (row for row in rows if not row.is_done and not row.problem):
         with _record_error_on_rows([row]):
@@ -196,16 +206,16 @@ def _renew_rows(
 
 
 def _renew_without_organization_key(row: _RenewalRow, key: Path | None, *, is_running: bool) -> None:
-    if row.ending.kind == "token":
-        row.until = expiry_renewal.renew_worker_token(row.hand, row.ending)
+    if row.item.kind == "token":
+        row.until = expiry_renewal.renew_worker_token(row.signing, row.item)
     elif not is_running:
         raise ConfigError("The node must be running to renew this item. Start the node and try again.")
-    elif row.ending.kind == "offer":
-        row.until = expiry_renewal.renew_offer(row.hand, row.ending)
+    elif row.item.kind == "offer":
+        row.until = expiry_renewal.renew_offer(row.signing, row.item)
     elif key is None:
         raise ConfigError("Specify the key that signed this item with --key FILE.")
     else:
-        record, row.until = expiry_renewal.renew_as_holder(row.hand, row.ending, key)
+        record, row.until = expiry_renewal.renew_as_holder(row.signing, row.item, key)
         row.successor = record.id.hex()
     row.is_done = True
 
@@ -223,34 +233,34 @@ def _record_error_on_rows(rows: Sequence[_RenewalRow]) -> Generator[None]:
 
 
 def _convert_row_to_dict(row: _RenewalRow) -> dict[str, Any]:
-    ending = row.ending
-    named = {
-        "id": ending.id,
-        "kind": ending.kind,
-        "name": ending.name,
+    item = row.item
+    item_fields = {
+        "id": item.id,
+        "kind": item.kind,
+        "name": item.name,
         "coalition": row.coalition,
-        "ends": ending.ends,
+        "ends": item.ends,
     }
-    done = {"done": row.is_done, "until": row.until, "successor": row.successor}
-    return named | {"action": row.action} | done | {"problem": row.problem or ending.obstacle}
+    result_fields = {"done": row.is_done, "until": row.until, "successor": row.successor}
+    return item_fields | {"action": row.action} | result_fields | {"problem": row.problem or item.obstacle}
 
 
-def _print_renewal_plan(out: Console, rows: Sequence[_RenewalRow], known: Sequence[_RenewalRow]) -> None:
-    later = min(
-        (row.ending for row in known if row.ending.is_noticed), key=lambda ending: ending.ends, default=None
+def _print_renewal_plan(out: Console, rows: Sequence[_RenewalRow], all_rows: Sequence[_RenewalRow]) -> None:
+    next_item = min(
+        (row.item for row in all_rows if row.item.is_noticed), key=lambda item: item.ends, default=None
     )
     upcoming = (
-        f" The next item to expire is {later.what}, on {format_time_to_minute(later.ends)}."
-        if later is not None
+        f" The next item to expire is {next_item.what}, on {format_time_to_minute(next_item.ends)}."
+        if next_item is not None
         else ""
     )
     lines = (
         (
-            row.ending.id[:12],
-            row.ending.kind,
-            row.ending.name,
-            row.coalition if row.ending.coalition else "-",
-            f"{'expired ' if row.ending.ends <= now() else ''}{format_time_to_minute(row.ending.ends)}",
+            row.item.id[:12],
+            row.item.kind,
+            row.item.name,
+            row.coalition if row.item.coalition else "-",
+            f"{'expired ' if row.item.ends <= now() else ''}{format_time_to_minute(row.item.ends)}",
             _ACTION_LABELS[row.action],
         )
         for row in rows
@@ -261,7 +271,7 @@ def _print_renewal_plan(out: Console, rows: Sequence[_RenewalRow], known: Sequen
         lines,
         f"Nothing needs to be renewed yet.{upcoming}",
     )
-    if any((row.ending.kind, row.action) == ("offer", "renew") for row in rows):
+    if any((row.item.kind, row.action) == ("offer", "renew") for row in rows):
         out.print(
             "Renewing an offer created with --cut takes a new data cut, which includes the rows added since"
             " the last one. If only a few rows were added, many aggregates will be withheld. Run `comity"
@@ -273,29 +283,29 @@ def _print_renewal_results(
     out: Console, rows: Sequence[_RenewalRow], *, has_acted: bool, is_running: bool
 ) -> None:
     for row in sorted(rows, key=lambda row: not row.is_done):
-        ending = row.ending
-        what = f"{ending.what} in {row.coalition}" if ending.coalition else ending.what
+        item = row.item
+        description = f"{item.what} in {row.coalition}" if item.coalition else item.what
         if row.is_done and row.action == "let end":
             out.print(
-                f"Silenced expiration warnings for {what}. Steps that depend on it will still log warnings,"
+                f"Silenced expiration warnings for {description}. Steps that depend on it will still log warnings,"
                 " and will stop running once it expires."
             )
         elif row.is_done:
-            successor = f" Its new ID is {row.successor[:16]}." if ending.kind == "credential" else ""
-            out.print(f"Renewed {what} until {format_time_to_minute(row.until)}.{successor}")
-        elif problem := row.problem or ending.obstacle:
-            out.print(f"Could not renew {what}: {problem}")
+            successor = f" Its new ID is {row.successor[:16]}." if item.kind == "credential" else ""
+            out.print(f"Renewed {description} until {format_time_to_minute(row.until)}.{successor}")
+        elif problem := row.problem or item.obstacle:
+            out.print(f"Could not renew {description}: {problem}")
         elif row.action == "none":
             out.print(
-                f"To renew {what}, run:",
-                f"  {format_renewal_command(replace(ending, is_default=False), row.hand.home)}",
+                f"To renew {description}, run:",
+                f"  {format_renewal_command(replace(item, is_default=False), row.signing.home)}",
             )
-    if any(row.problem or (row.action == "none" and not row.ending.is_default) for row in rows):
+    if any(row.problem or (row.action == "none" and not row.item.is_default) for row in rows):
         out.print("If an item is no longer needed, you can let it expire:", "  comity renew --let-expire ID")
     if not has_acted and any(row.action != "none" for row in rows):
         out.print("Nothing was changed. Run `comity renew` in an interactive terminal, or add --yes.")
     if not is_running and any(row.is_done for row in rows):
         out.print(
             "The node is not running. To start it, run:",
-            f"  comity node start --detach --home {quote_for_shell(rows[0].hand.home.path)}",
+            f"  comity node start --detach --home {quote_for_shell(rows[0].signing.home.path)}",
         )

@@ -93,8 +93,8 @@ def issue(
 
     if bool(asset) == agent:
         raise ConfigError("Specify either --asset PATTERN (to run steps) or --agent (to use `comity mcp`).")
-    hand = at.load_signing_context()
-    home = hand.home
+    signing = at.load_signing_context()
+    home = signing.home
     config = read_config(home.config)
     if not config.workers_listen:
         raise ConfigError(
@@ -103,45 +103,49 @@ def issue(
         )
     if out is not None and out.exists():
         raise ConfigError(f"{out} already exists. Delete it, or specify a different file.")
-    assets, warnings = _resolve_asset_patterns(hand, asset or [])
+    assets, warnings = _resolve_asset_patterns(signing, asset or [])
     now = int(time.time())
-    ends = now + days * DAY_S
+    expires_at = now + days * DAY_S
     ca = encode_worker_ca_certificate(home, config, now)
     host = list_server_hostnames(config)[0]
     variables = {
         "COMITY_NODE": f"https://{f'[{host}]' if ':' in host else host}:{split_host_port(config.workers_listen)[1]}",
-        "COMITY_TOKEN": issue_token(home, name, assets, realm, now, ends),
+        "COMITY_TOKEN": issue_token(home, name, assets, realm, now, expires_at),
         "COMITY_CA": ca,
     }
 
-    bounds = f"{', '.join(assets)} in {realm}" if assets else "comity mcp"
+    scope = f"{', '.join(assets)} in {realm}" if assets else "comity mcp"
     lines = [
-        f"# Worker {name} of {config.member}. Scope: {bounds}. Expires {format_time(ends)}.",
+        f"# Worker {name} of {config.member}. Scope: {scope}. Expires {format_time(expires_at)}.",
         *(f"{variable}={value}" for variable, value in variables.items()),
     ]
-    value = {"name": name, "assets": list(assets), "realm": realm, "ends": ends, "variables": variables}
+    value = {"name": name, "assets": list(assets), "realm": realm, "ends": expires_at, "variables": variables}
     value["warnings"] = warnings
     if out is not None:
         write_file(out, "\n".join((*lines, "")).encode(), replace=False)
         lines = [f"Wrote the variables for worker {name} to {out}. The token is not stored anywhere else."]
     if find_bind_problem(*split_host_port(config.workers_listen)) is None:
         # Standard output may be the file of the variables, so the line is a comment there.
-        idle = f"The node is not listening on {config.workers_listen} yet. Start or restart the node."
-        lines.append(idle if out is not None else f"# {idle}")
+        not_listening_note = (
+            f"The node is not listening on {config.workers_listen} yet. Start or restart the node."
+        )
+        lines.append(not_listening_note if out is not None else f"# {not_listening_note}")
     show_lines(value, at.as_json, *lines)
 
 
-def _resolve_asset_patterns(hand: SigningContext, typed: list[str]) -> tuple[tuple[str, ...], list[str]]:
+def _resolve_asset_patterns(
+    signing: SigningContext, patterns: list[str]
+) -> tuple[tuple[str, ...], list[str]]:
     """Return whole patterns of assets, and the printed warnings about those that no policy knows."""
     from comity.node.signing.known_names import load_known_names
 
-    whole = partial(
+    qualify = partial(
         qualify_asset_pattern,
-        member=hand.read_config().member,
-        domains=hand.read_member_domains(),
+        member=signing.read_config().member,
+        domains=signing.read_member_domains(),
         of_everybody=True,
     )
-    assets, known = tuple(dict.fromkeys(map(whole, typed))), load_known_names(hand)
+    assets, known = tuple(dict.fromkeys(map(qualify, patterns))), load_known_names(signing)
     warnings = known.list_asset_warnings(assets) if known is not None else []
     print_warnings(warnings, strict=False)
     return assets, warnings

@@ -135,18 +135,20 @@ def audit(
     from comity.node.audit.row_filter import ReportQuery
     from comity.protocol.serialization.toml_values import format_utc_timestamp
 
-    hand, names = at.load_signing_context(), names or bool(person)
+    signing, names = at.load_signing_context(), names or bool(person)
     member, domains, now = (
-        hand.read_config().member,
-        hand.read_member_domains(),
+        signing.read_config().member,
+        signing.read_member_domains(),
         report_context.get_report_start_time(),
     )
-    with open_earlier_report(after, hand.read_coalition_id(), member) as earlier:
-        if earlier is not None and not since:
+    with open_earlier_report(after, signing.read_coalition_id(), member) as previous_report:
+        if previous_report is not None and not since:
             # Records of its last second may have come after that report.
-            since = format_utc_timestamp(min(earlier.audit.question.before, earlier.audit.made))
+            since = format_utc_timestamp(
+                min(previous_report.audit.question.before, previous_report.audit.made)
+            )
         begin, end = parse_period(since, until, now)
-        question = ReportQuery(
+        filters = ReportQuery(
             since=begin,
             before=end,
             classes=tuple(data_class or ()),
@@ -162,52 +164,57 @@ def audit(
             template=" and ".join(template or ()),
             names=names,
         )
-        _require_known_template_and_outcomes(question)
-        writer, verdict = _write_report(at, out, question, earlier, with_bundles=not no_bundles)
+        _require_known_template_and_outcomes(filters)
+        writer, verdict = _write_report(at, out, filters, previous_report, with_bundles=not no_bundles)
     _print_report_summary(out, writer, verdict, as_json=at.as_json)
     if verdict.coverage.missing_count:
         raise typer.Exit(NEGATIVE)
 
 
 def _write_report(
-    at: CommonOptions, out: Path, question: ReportQuery, earlier: EarlierReport | None, *, with_bundles: bool
+    at: CommonOptions,
+    out: Path,
+    filters: ReportQuery,
+    previous_report: EarlierReport | None,
+    *,
+    with_bundles: bool,
 ) -> tuple[ReportWriter, LogVerdict]:
     from comity.node.audit.log_writing import LogWriter
     from comity.node.audit.report_context import open_report_context, wait_for_cosignatures
     from comity.node.audit.row_writing import ReportWriter
     from comity.node.audit.signed_folder import create_output_folder
-    from comity.node.audit.statement import FORM, ReportStatement
+    from comity.node.audit.statement import CURRENT_FORMAT, ReportStatement
     from comity.node.audit.store_gaps import StoreCoverage
 
-    hand = at.load_signing_context()
+    signing = at.load_signing_context()
     with show_progress("requesting witness signatures", as_json=at.as_json):
-        asked = wait_for_cosignatures(hand, question.before)
-    with open_report_context(hand, names=question.names) as source:
+        witness_result = wait_for_cosignatures(signing, filters.before)
+    with open_report_context(signing, names=filters.names) as source:
         with (
             create_output_folder(out) as folder,
-            show_progress("reading records", as_json=at.as_json) as shown,
+            show_progress("reading records", as_json=at.as_json) as progress,
         ):
             report = ReportStatement(
-                v=FORM,
+                v=CURRENT_FORMAT,
                 claim="audit",
                 **source.build_statement_fields(),
-                question=question,
+                question=filters,
                 coverage=StoreCoverage(),
             )
-            log = LogWriter(source, report, earlier, shown.update)
-            source.check_coverage(report.coverage, question.since, question.before, log.pruned, shown.update)
-            log.write(folder, asked, with_headers=with_bundles)
+            log = LogWriter(source, report, previous_report, progress.update)
+            source.check_coverage(report.coverage, filters.since, filters.before, log.pruned, progress.update)
+            log.write(folder, witness_result, with_headers=with_bundles)
             writer = ReportWriter(folder, report, source.store, source.past, source.bundler)
-            writer.write_rows(log.scan.iter_report_candidates(), shown.update, with_bundles=with_bundles)
-            verdict = writer.write_html_page(shown.update)
+            writer.write_rows(log.scan.iter_report_candidates(), progress.update, with_bundles=with_bundles)
+            verdict = writer.write_html_page(progress.update)
             source.sign_report(folder, report)
-        print_warnings(_check_filters_for_unknown_names(question, source.past, source.store), strict=False)
+        print_warnings(_check_filters_for_unknown_names(filters, source.past, source.store), strict=False)
     return writer, verdict
 
 
 def _print_report_summary(out: Path, writer: ReportWriter, verdict: LogVerdict, *, as_json: bool) -> None:
     from comity.node.audit.headline import build_headline
-    from comity.node.audit.statement import PAGE
+    from comity.node.audit.statement import HTML_FILE
 
     report, unproved = writer.audit, writer.tally.unproved
     headline = build_headline(report, verdict, unproved)
@@ -215,7 +222,8 @@ def _print_report_summary(out: Path, writer: ReportWriter, verdict: LogVerdict, 
     def print_result(console: Console) -> None:
         print_verdict(console, report, verdict, headline)
         console.print(
-            f"Wrote {out}: {format_row_totals(report.totals)}.", f"To read the report, open {out / PAGE}."
+            f"Wrote {out}: {format_row_totals(report.totals)}.",
+            f"To read the report, open {out / HTML_FILE}.",
         )
         print_coverage(console, report, verdict)
         if unproved:
@@ -243,27 +251,27 @@ def _print_report_summary(out: Path, writer: ReportWriter, verdict: LogVerdict, 
     print_output({**value, "totals": report.totals, **findings}, as_json, print_result)
 
 
-def _require_known_template_and_outcomes(question: ReportQuery) -> None:
+def _require_known_template_and_outcomes(filters: ReportQuery) -> None:
     from comity.node.audit.rows import OUTCOMES
     from comity.node.audit.templates import load_templates
 
-    if question.template and question.template not in load_templates():
+    if filters.template and filters.template not in load_templates():
         raise ConfigError(
-            f"Invalid --template {question.template!r:.80}. Specify exactly one of: {', '.join(load_templates())}."
+            f"Invalid --template {filters.template!r:.80}. Specify exactly one of: {', '.join(load_templates())}."
         )
-    if unknown_outcomes := set(question.outcomes) - OUTCOMES.keys():
+    if unknown_outcomes := set(filters.outcomes) - OUTCOMES.keys():
         raise ConfigError(
             f"Invalid --outcome {min(unknown_outcomes)!r:.80}. Valid values are: {', '.join(OUTCOMES)}."
         )
 
 
 def _check_filters_for_unknown_names(
-    question: ReportQuery, past: GovernanceHistory, store: HistoryReader
+    filters: ReportQuery, past: GovernanceHistory, store: HistoryReader
 ) -> list[str]:
     """Warnings about conditions that name nothing known. A mistyped one would give an empty report."""
     from comity.node.audit.row_filter import matches_any_name
 
-    policies = [record.body for (kind, _), record in past.governing.items() if kind == "policy"]
+    policies = [record.body for (kind, _), record in past.policy_records.items() if kind == "policy"]
     rules = [rule for policy in policies for rule in policy.assets]
     classes = {
         *(rule.data_class for rule in rules),
@@ -273,15 +281,15 @@ def _check_filters_for_unknown_names(
         row.body.subject.removeprefix("spiffe://") for row in store.list_governance_records("credential")
     }
     assets = set(store.read_latest_versions())
-    unmatched = [name for name in question.assets if not any(matches_pattern(name, a) for a in assets)]
+    unmatched = [name for name in filters.assets if not any(matches_pattern(name, a) for a in assets)]
     members = {member.id for epoch in past.epochs.values() for member in epoch.members}
     known = (
-        ("--person", [name for name in question.people if not matches_any_name((name,), holders)], holders),
-        ("--agent", [name for name in question.agents if not matches_any_name((name,), holders)], holders),
+        ("--person", [name for name in filters.people if not matches_any_name((name,), holders)], holders),
+        ("--agent", [name for name in filters.agents if not matches_any_name((name,), holders)], holders),
         ("--asset", unmatched, assets),
-        ("--class", question.classes, {*classes, *(name.partition("/")[0] for name in classes)}),
-        ("--purpose", question.purposes, {term.name for policy in policies for term in policy.purposes}),
-        ("--partner", question.partners, members),
+        ("--class", filters.classes, {*classes, *(name.partition("/")[0] for name in classes)}),
+        ("--purpose", filters.purposes, {purpose.name for policy in policies for purpose in policy.purposes}),
+        ("--partner", filters.partners, members),
     )
     return [
         f"{name} {text} does not match anything known to this node. Closest matches:"

@@ -41,18 +41,18 @@ if TYPE_CHECKING:
     from comity.node.signing.context import SigningContext
     from comity.protocol.exchange.bundle import Bundle
 
-_FETCHES: Final = "collecting records from this node and other members"
+_FETCH_PROGRESS_LABEL: Final = "collecting records from this node and other members"
 
-NEAR_MAX: Final = 200
+DETAILED_VERSIONS_MAX: Final = 200
 """Versions that are shown one by one, nearest to the target first: about a thousand lines."""
-INDENTS_MAX: Final = 12
+INDENT_DEPTH_MAX: Final = 12
 """Steps back that are indented. Beyond them the number of steps is printed."""
-WRONG_MAX: Final = 20
+PROBLEM_VERSIONS_MAX: Final = 20
 """Versions further back whose problems are printed."""
 
 
 app = create_command_group("lineage", "Show an asset's lineage, or export it as a verifiable bundle.")
-LEFT_OUT_MAX: Final = 20
+SKIPPED_VERSIONS_MAX: Final = 20
 """Versions without a statement that are named to people. `--json` lists all."""
 
 
@@ -85,11 +85,11 @@ def show_lineage(at: ListOptions, name: VersionArgument, partition: VersionParti
     """
     from comity.node.client.list_filters import ListFilter, ListPage
 
-    chosen = build_list_filter(at)
-    with show_progress(_FETCHES, as_json=at.as_json):
-        answer = at.load_signing_context().create_reader_client().get_lineage(name, partition, chosen)
-    if "target" not in answer:
-        if chosen != ListFilter():
+    selection = build_list_filter(at)
+    with show_progress(_FETCH_PROGRESS_LABEL, as_json=at.as_json):
+        response = at.load_signing_context().create_reader_client().get_lineage(name, partition, selection)
+    if "target" not in response:
+        if selection != ListFilter():
             print_warnings(
                 [
                     (
@@ -99,12 +99,12 @@ def show_lineage(at: ListOptions, name: VersionArgument, partition: VersionParti
                 ],
                 strict=False,
             )
-        print_output(answer, at.as_json, lambda out: _print_partitions(out, answer))
-    elif chosen == ListFilter():
-        print_output(answer, at.as_json, lambda out: print_lineage(out, answer))
+        print_output(response, at.as_json, lambda out: _print_partitions(out, response))
+    elif selection == ListFilter():
+        print_output(response, at.as_json, lambda out: print_lineage(out, response))
     else:
-        print_output(answer, at.as_json, lambda out: _print_matching_versions(out, answer))
-        print_list_footer(ListPage(answer["actuations"], answer["next"], answer["left_out"]), at)
+        print_output(response, at.as_json, lambda out: _print_matching_versions(out, response))
+        print_list_footer(ListPage(response["actuations"], response["next"], response["left_out"]), at)
 
 
 def _print_matching_versions(out: Console, lineage: Lineage) -> None:
@@ -152,32 +152,34 @@ def print_lineage(out: Console, lineage: Lineage) -> None:
     """Print the versions, each before those that it was made from. Distant versions are only counted."""
     by_id = {row["actuation"]: row for row in lineage["actuations"]}
     # The node lists the nearest first.
-    near, far = lineage["actuations"][:NEAR_MAX], lineage["actuations"][NEAR_MAX:]
-    waiting = [(lineage["target"], 0)]
-    shown: set[str] = set()
+    near, far = lineage["actuations"][:DETAILED_VERSIONS_MAX], lineage["actuations"][DETAILED_VERSIONS_MAX:]
+    stack = [(lineage["target"], 0)]
+    printed_ids: set[str] = set()
     near_ids = {row["actuation"] for row in near} | set(lineage["missing"])
-    while waiting:
-        actuation, depth = waiting.pop()
-        indent = "  " * min(depth, INDENTS_MAX) + (f"{depth} steps upstream: " if depth > INDENTS_MAX else "")
-        version = by_id.get(actuation)
+    while stack:
+        record_id, depth = stack.pop()
+        indent = "  " * min(depth, INDENT_DEPTH_MAX) + (
+            f"{depth} steps upstream: " if depth > INDENT_DEPTH_MAX else ""
+        )
+        version = by_id.get(record_id)
         if version is None:
-            out.print(f"{indent}{shorten_id(actuation)}  not stored on this node")
+            out.print(f"{indent}{shorten_id(record_id)}  not stored on this node")
             continue
-        again = " (see above)" if actuation in shown else ""
+        repeat_note = " (see above)" if record_id in printed_ids else ""
         slot = format_asset_partition(version["asset"], version["partition"])
-        where = f"  in {version['coalition']}" if "coalition" in version else ""
-        out.print(f"{indent}{slot}  {shorten_id(actuation)}{where}{again}")
-        if again:
+        coalition_note = f"  in {version['coalition']}" if "coalition" in version else ""
+        out.print(f"{indent}{slot}  {shorten_id(record_id)}{coalition_note}{repeat_note}")
+        if repeat_note:
             continue
-        shown.add(actuation)
-        indent = "  " * min(depth, INDENTS_MAX)
+        printed_ids.add(record_id)
+        indent = "  " * min(depth, INDENT_DEPTH_MAX)
         _print_version_details(out, version, indent)
         inputs = [input_id for input_id in version["inputs"] if input_id in near_ids]
         if distant := len(version["inputs"]) - len(inputs):
             out.print(f"{indent}  also derived from {format_count(distant, 'version')} further upstream")
         for crossing in version.get("crossings", ()):
             inputs += [input_id for input_id in crossing["actuations"] if input_id in near_ids]
-        waiting.extend((input_id, depth + 1) for input_id in reversed(inputs))
+        stack.extend((input_id, depth + 1) for input_id in reversed(inputs))
     if far:
         _print_distant_versions(out, far, len(near))
     if lineage["missing"]:
@@ -191,9 +193,9 @@ def print_lineage(out: Console, lineage: Lineage) -> None:
 
 def _print_version_details(out: Console, version: LineageVersion, indent: str) -> None:
     """Print how a version was made, and what governs it."""
-    from comity.node.messages.pooled import PADDED
+    from comity.node.messages.pooled import PADDED_CONTENT_DESCRIPTIONS
     from comity.protocol.bodies.engine_media_types import format_disallowed_columns, format_withheld_columns
-    from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
+    from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
 
     state = version.get("governance", {})
     sizes = [
@@ -203,7 +205,7 @@ def _print_version_details(out: Console, version: LineageVersion, indent: str) -
     ]
     # The size of a table in an engine is that of its list of hashes.
     sizes = [format_count(version["rows"], "row")] if "enforcement" in version else sizes
-    if kind := PADDED.get(version["media_type"]):
+    if kind := PADDED_CONTENT_DESCRIPTIONS.get(version["media_type"]):
         sizes = [f"{kind} (rows and size are not recorded)"]
     content = ", ".join([*sizes, f"digest {shorten_id(version['digest'])}"]) if sizes else "no content"
     verb = "adopted" if version.get("adopted") else "written"
@@ -218,8 +220,8 @@ def _print_version_details(out: Console, version: LineageVersion, indent: str) -
         f"{indent}  {version.get('mode', 'permitted')}: permit {shorten_id(version['permit'])}, voted on by"
         f" {voters}"
     )
-    for sentence in filter(None, (version.get("seen"), format_disallowed_columns(version))):
-        out.print(f"{indent}    {sentence}")
+    for message in filter(None, (version.get("seen"), format_disallowed_columns(version))):
+        out.print(f"{indent}    {message}")
     if withheld := format_withheld_columns(
         version.get("columns_withheld", ()), version.get("columns_unnamed", 0)
     ):
@@ -228,7 +230,7 @@ def _print_version_details(out: Console, version: LineageVersion, indent: str) -
         out.print(f"{indent}    {label}: {withheld}")
     if version.get("mode") == "restrict" and not version["columns"]:
         out.print(f"{indent}    Comity did not observe the columns of this version")
-    if version["media_type"].endswith(OLDER_ROWS):
+    if version["media_type"].endswith(OLDER_ROWS_SUFFIX):
         out.print(f"{indent}    may contain rows from earlier runs that were not derived from these inputs")
     for obligation in version.get("obligations", ()):
         out.print(f"{indent}    obligation: {format_reason(obligation)}")
@@ -236,8 +238,8 @@ def _print_version_details(out: Console, version: LineageVersion, indent: str) -
         f"{indent}  owners {', '.join(state.get('owners', []))}; tier {state.get('tier')};"
         f" purpose {state.get('purpose')}"
     )
-    for sentence in dict.fromkeys(map(describe_voucher, version.get("vouched", ()))):
-        out.print(f"{indent}  {sentence}")
+    for message in dict.fromkeys(map(describe_voucher, version.get("vouched", ()))):
+        out.print(f"{indent}  {message}")
     vouchers = [row for row in version.get("vouched", ()) if row["asset"] == version["asset"]]
     vouched = {origin for row in vouchers for origin in row["origins"]}
     for crossing in (
@@ -263,23 +265,26 @@ def _print_version_problems(out: Console, version: LineageVersion, indent: str) 
         out.print(f"{indent}tainted: {mark['message']}")
 
 
-def _print_distant_versions(out: Console, far: list[LineageVersion], near: int) -> None:
+def _print_distant_versions(out: Console, distant_versions: list[LineageVersion], shown_count: int) -> None:
     """Print how many distant versions each asset has, and those with problems."""
     out.print(
-        f"Showing the nearest {near} versions. To list the {len(far)} further upstream, use --limit. Counts"
+        f"Showing the nearest {shown_count} versions. To list the {len(distant_versions)} further upstream,"
+        " use --limit. Counts"
         " by asset:"
     )
     by_asset: dict[str, list[int]] = {}
-    for version in far:
+    for version in distant_versions:
         by_asset.setdefault(version["asset"], []).append(version["made_at"])
     for asset, times in sorted(by_asset.items()):
         out.print(f"  {asset}: {len(times)}, written {format_time(min(times))} to {format_time(max(times))}")
-    wrong = [row for row in far if row.get("against") or row.get("marks")]
-    for version in wrong[:WRONG_MAX]:
+    problem_versions = [row for row in distant_versions if row.get("against") or row.get("marks")]
+    for version in problem_versions[:PROBLEM_VERSIONS_MAX]:
         out.print(f"  {version['asset']}  {shorten_id(version['actuation'])}")
         _print_version_problems(out, version, "    ")
-    if len(wrong) > WRONG_MAX:
-        out.print(f"  {len(wrong) - WRONG_MAX} more versions are invalidated or tainted.")
+    if len(problem_versions) > PROBLEM_VERSIONS_MAX:
+        out.print(
+            f"  {len(problem_versions) - PROBLEM_VERSIONS_MAX} more versions are invalidated or tainted."
+        )
 
 
 @register_command(
@@ -325,18 +330,18 @@ def export(
     a JSON envelope. The `in-toto` format contains SLSA provenance statements, signed with the node's key, for
     the files that your organization wrote. The `prov` format is a W3C PROV graph in JSON-LD.
     """
-    from comity.node.node_dir.private_files import PUBLIC, write_file
+    from comity.node.node_dir.private_files import WORLD_READABLE, write_file
     from comity.protocol.exchange.bundle import decode_bundle
 
     require_unused_path(out, force=force)
-    hand = at.load_signing_context()
-    with show_progress(_FETCHES, as_json=at.as_json):
-        data = hand.create_reader_client().export_bundle(name, partition)
+    signing = at.load_signing_context()
+    with show_progress(_FETCH_PROGRESS_LABEL, as_json=at.as_json):
+        data = signing.create_reader_client().export_bundle(name, partition)
     bundle = decode_bundle(data)
     if form is not ExportFormat.BUNDLE:
-        _export_in_format(form, bundle, hand, out, force=force, as_json=at.as_json)
+        _export_in_format(form, bundle, signing, out, force=force, as_json=at.as_json)
         return
-    write_file(out, data, mode=PUBLIC, replace=force)
+    write_file(out, data, mode=WORLD_READABLE, replace=force)
     value = {
         "file": str(out),
         "bytes": len(data),
@@ -354,7 +359,7 @@ def export(
         )
         console.print(
             f"To verify it: comity verify {quote_for_shell(out)} --roots"
-            f" {quote_for_shell(hand.with_coalition(bundle.coalition).home.roots)}",
+            f" {quote_for_shell(signing.with_coalition(bundle.coalition).home.roots)}",
             "Anyone with that roots file can verify the bundle, without a node.",
             "If the policies change later, verify this bundle with the earlier roots: comity coalition"
             f" roots --epoch {epoch}",
@@ -364,7 +369,13 @@ def export(
 
 
 def _export_in_format(
-    form: ExportFormat, bundle: Bundle, hand: SigningContext, out: Path, *, force: bool, as_json: bool
+    export_format: ExportFormat,
+    bundle: Bundle,
+    signing: SigningContext,
+    out: Path,
+    *,
+    force: bool,
+    as_json: bool,
 ) -> None:
     """Write one JSON value on each line of a file, and say what was written.
 
@@ -374,42 +385,48 @@ def _export_in_format(
     from comity.node.formats import dsse, in_toto, prov
     from comity.node.node_dir.keystore import load_key
     from comity.node.node_dir.node_directory import NODE_KEY
-    from comity.node.node_dir.private_files import PUBLIC, write_file
+    from comity.node.node_dir.private_files import WORLD_READABLE, write_file
 
     lines: list[Any]
     keys: list[dict[str, str]] = []
-    left_out: list[dict[str, str]] = []
-    if form is ExportFormat.IN_TOTO:
-        key, member = load_key(hand.home.get_key_path(NODE_KEY)), hand.read_config().member
-        lines, left_out = in_toto.build_signed_statements(bundle, member, key)
+    skipped: list[dict[str, str]] = []
+    if export_format is ExportFormat.IN_TOTO:
+        key, member = load_key(signing.home.get_key_path(NODE_KEY)), signing.read_config().member
+        lines, skipped = in_toto.build_signed_statements(bundle, member, key)
         if not lines:
             raise ConfigError(
                 "No version in this lineage qualifies for an in-toto statement."
-                f" {_describe_skipped_version(left_out[0])}. Export a bundle instead, or use --format prov."
+                f" {_describe_skipped_version(skipped[0])}. Export a bundle instead, or use --format prov."
             )
         keys = [dsse.describe_public_key(key.public_key, member, "node_certificate")]
-        written = format_count(len(lines), "signed statement")
-    elif form is ExportFormat.DSSE:
+        summary = format_count(len(lines), "signed statement")
+    elif export_format is ExportFormat.DSSE:
         lines, keys = dsse.build_bundle_envelopes(bundle), dsse.list_public_keys(bundle)
-        written = format_count(len(lines), "envelope")
+        summary = format_count(len(lines), "envelope")
     else:
-        lines, written = [prov.build_prov_document(bundle)], "an unsigned PROV document"
+        lines, summary = [prov.build_prov_document(bundle)], "an unsigned PROV document"
     data = msgspec.json.Encoder().encode_lines(lines)
-    write_file(out, data, mode=PUBLIC, replace=force)
+    write_file(out, data, mode=WORLD_READABLE, replace=force)
 
     def print_result(console: Console) -> None:
-        console.print(f"Wrote {out}: {written}.")
-        if form is ExportFormat.IN_TOTO:
+        console.print(f"Wrote {out}: {summary}.")
+        if export_format is ExportFormat.IN_TOTO:
             for entry in keys:
                 console.print(f"Public key (Ed25519): {entry['public']}", f"Key ID: {entry['id']}")
-        for entry in left_out[:LEFT_OUT_MAX]:
+        for entry in skipped[:SKIPPED_VERSIONS_MAX]:
             console.print(f"{_describe_skipped_version(entry)}.")
-        if len(left_out) > LEFT_OUT_MAX:
+        if len(skipped) > SKIPPED_VERSIONS_MAX:
             console.print(
-                f"{len(left_out) - LEFT_OUT_MAX} more versions were skipped. Use --json to list them."
+                f"{len(skipped) - SKIPPED_VERSIONS_MAX} more versions were skipped. Use --json to list them."
             )
 
-    value = {"file": str(out), "bytes": len(data), "format": str(form), "keys": keys, "left_out": left_out}
+    value = {
+        "file": str(out),
+        "bytes": len(data),
+        "format": str(export_format),
+        "keys": keys,
+        "left_out": skipped,
+    }
     print_output(value, as_json, print_result)
 
 
@@ -417,7 +434,7 @@ def _describe_skipped_version(version: dict[str, str]) -> str:
     return f"{quote_if_needed(version['name'])} ({shorten_id(version['actuation'])}) was skipped: {version['why']}"
 
 
-@register_command(app, "link", "comity lineage link OLD_DIR --home NEW_DIR", former="carry")
+@register_command(app, "link", "comity lineage link OLD_DIR --home NEW_DIR", former_name="carry")
 def link(
     at: SigningOptions,
     old: Annotated[
@@ -436,9 +453,9 @@ def link(
     from comity.node.maintenance.foreign_lineage import sign_lineage_links
     from comity.node.node_dir.node_directory import NodeDirectory
 
-    hand = at.load_signing_context()
-    notes = sign_lineage_links(hand, NodeDirectory(old), at.organization_key)
-    client = hand.create_operator_client()
+    signing = at.load_signing_context()
+    notes = sign_lineage_links(signing, NodeDirectory(old), at.organization_key)
+    client = signing.create_operator_client()
     for note in notes:
         client.submit_record(note.to_bytes())
     value = {"carried": len(notes), "notes": [note.id.hex() for note in notes]}

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from comity.node.audit.statement import ReportStatement
     from comity.node.audit.store_gaps import StoreCoverage
 
-SAID_MAX: Final = 20
+PRINTED_FINDINGS_MAX: Final = 20
 """Findings that are printed. The page and `--json` have more."""
 
 LEVEL_MEANINGS: Final = {
@@ -45,10 +45,10 @@ def print_verdict(out: Console, audit: ReportStatement, verdict: LogVerdict, hea
         list_witness_notes,
     )
 
-    question = audit.question
+    filters = audit.question
     period = (
-        f"From {format_time(question.since) if question.since else 'the beginning'} to"
-        f" {format_time(question.before - 1)}."
+        f"From {format_time(filters.since) if filters.since else 'the beginning'} to"
+        f" {format_time(filters.before - 1)}."
     )
     sections = {
         **{answer.describe(): answer.reasons for answer in headline.answers},
@@ -64,9 +64,11 @@ def print_verdict(out: Console, audit: ReportStatement, verdict: LogVerdict, hea
     }
     for heading, lines in sections.items():
         if lines:
-            out.print(heading, *(f"  {line}" for line in lines[:SAID_MAX]))
-        if len(lines) > SAID_MAX:
-            out.print(f"  ... and {len(lines) - SAID_MAX} more. See the HTML page, or use --json.")
+            out.print(heading, *(f"  {line}" for line in lines[:PRINTED_FINDINGS_MAX]))
+        if len(lines) > PRINTED_FINDINGS_MAX:
+            out.print(
+                f"  ... and {len(lines) - PRINTED_FINDINGS_MAX} more. See the HTML page, or use --json."
+            )
 
 
 def print_coverage(
@@ -77,10 +79,13 @@ def print_coverage(
     if verdict is None or not (coverage.missing_count or verdict.has_losses):
         out.print(indent + coverage.summarize(is_short=bool(audit.log and audit.log.after)))
     if not verdict:
-        for gap in (*coverage.get_restore_notes()[:SAID_MAX], *coverage.missing[:SAID_MAX]):
+        for gap in (
+            *coverage.get_restore_notes()[:PRINTED_FINDINGS_MAX],
+            *coverage.missing[:PRINTED_FINDINGS_MAX],
+        ):
             out.print(f"  {gap}")
-    for member, why in coverage.unasked.items():
-        out.print(f"  {member}: {why}.")
+    for member, reason in coverage.unasked.items():
+        out.print(f"  {member}: {reason}.")
 
 
 def print_membership_changes(out: Console, report: BundleReport) -> None:

@@ -9,7 +9,7 @@ import msgspec
 import typer
 
 from comity.node.cli.provenance.audit import NamesOption
-from comity.node.cli.provenance.report_output import SAID_MAX
+from comity.node.cli.provenance.report_output import PRINTED_FINDINGS_MAX
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.formatting import format_count, shorten_id
@@ -99,8 +99,8 @@ def usage(
             )
             for line in lines
         )
-        heads = ("MEMBER", "HOLDER", "CREDENTIAL", "ASSET", "MATERIALIZATIONS", "ROWS", "BYTES")
-        print_table(console, heads, cells, "Nothing was written in this period.")
+        headers = ("MEMBER", "HOLDER", "CREDENTIAL", "ASSET", "MATERIALIZATIONS", "ROWS", "BYTES")
+        print_table(console, headers, cells, "Nothing was written in this period.")
         if out is not None:
             console.print(
                 f"Wrote a signed statement to {out}. The payer can check it with:",
@@ -115,7 +115,7 @@ def _compare_statement(at: CommonOptions, folder: Path) -> None:
 
     from comity.attestation.bundles.roots import Roots
     from comity.node.audit.report_context import open_report_context
-    from comity.node.audit.signed_folder import STATEMENT, decode_report_json, verify_folder_statement
+    from comity.node.audit.signed_folder import STATEMENT_FILE, decode_report_json, verify_folder_statement
     from comity.node.audit.usage import UsageStatement, find_usage_disputes, read_usage_lines
 
     with (
@@ -123,35 +123,37 @@ def _compare_statement(at: CommonOptions, folder: Path) -> None:
         show_progress("comparing", as_json=at.as_json),
     ):
         # The statement may be older than the newest epoch.
-        first = source.store.coalition
-        statement, _ = verify_folder_statement(folder, Roots(first, 0, first, "", 0))
+        coalition_id = source.store.coalition
+        statement, _ = verify_folder_statement(folder, Roots(coalition_id, 0, coalition_id, "", 0))
         if statement.claim != "usage":
             raise ConfigError(
                 f"{folder} is an audit report, not a usage statement. Check it with `comity verify` instead."
             )
         lines = read_usage_lines(folder, statement)
-        claim = decode_report_json((folder / STATEMENT).read_bytes(), UsageStatement, STATEMENT)
-        disputed, requested = find_usage_disputes(source.store, source.past, claim, lines)
+        claim = decode_report_json((folder / STATEMENT_FILE).read_bytes(), UsageStatement, STATEMENT_FILE)
+        disputed, requested_only = find_usage_disputes(source.store, source.past, claim, lines)
     total = sum(line.materializations for line in lines)
 
     def print_result(out: Console) -> None:
         out.print(
             f"{claim.member} reports {format_count(total, 'materialization')} in {format_count(len(lines), 'line')}."
         )
-        if requested:
+        if requested_only:
             out.print(
-                f"For {requested} of those materializations, this node has only the request, so it cannot"
+                f"For {requested_only} of those materializations, this node has only the request, so it cannot"
                 " compare row or byte counts."
             )
         for dispute in disputed:
             out.print(f"Disputed: {dispute.asset}, under credential {shorten_id(dispute.credential)}")
-            for record, why in list(dispute.records.items())[:SAID_MAX]:
-                out.print(f"  {record}: {why}")
-            if len(dispute.records) > SAID_MAX:
-                out.print(f"  ... and {len(dispute.records) - SAID_MAX} more. Use --json to list them.")
+            for record, reason in list(dispute.records.items())[:PRINTED_FINDINGS_MAX]:
+                out.print(f"  {record}: {reason}")
+            if len(dispute.records) > PRINTED_FINDINGS_MAX:
+                out.print(
+                    f"  ... and {len(dispute.records) - PRINTED_FINDINGS_MAX} more. Use --json to list them."
+                )
         out.print(f"Disputed lines: {len(disputed)}.")
 
-    value = {"member": claim.member, "materializations": total, "only_requested": requested}
+    value = {"member": claim.member, "materializations": total, "only_requested": requested_only}
     print_output(value | {"disputed": msgspec.to_builtins(disputed)}, at.as_json, print_result)
     if disputed:
         raise typer.Exit(NEGATIVE)

@@ -23,14 +23,14 @@ from comity.protocol.limits import INT_MAX
 if TYPE_CHECKING:
     from comity.node.client.version_responses import AssetUse, AssetUses, DerivedAssetsResponse, PartnerCopy
 
-EVERY: Final = {"*": "every member"}
-_FOR: Final = {
+RECIPIENT_LABELS: Final = {"*": "every member"}
+_KEY_ROLE_LABELS: Final = {
     "permit": "under a permit",
     "write": "to write the data",
     "check": "to run a check",
     "look": "to view the data",
 }
-_READS: Final = "reading records"
+_READ_PROGRESS_LABEL: Final = "reading records"
 
 app = create_command_group()
 
@@ -41,7 +41,7 @@ app = create_command_group()
     "comity uses patients --since 2026-01-31",
     "comity uses clinic.example/partner_export --json",
     "comity uses patients --downstream",
-    in_each=True,
+    per_coalition=True,
 )
 def uses(
     at: CommonOptions,
@@ -61,7 +61,7 @@ def uses(
             "--downstream",
             "Instead of uses, list the assets derived directly or indirectly from this asset, and show"
             " which are out of date.",
-            former="--made",
+            former_name="--made",
         ),
     ] = False,
 ) -> None:
@@ -78,21 +78,23 @@ def uses(
     records cannot show. Ungoverned steps, steps in audit mode, and reads that bypass Comity are not recorded.
     """
     begin, end = parse_time_option("--since", since), parse_time_option("--before", before) or INT_MAX
-    hand = at.load_signing_context()
-    reader, own = hand.create_reader_client(), hand.read_config().member
+    signing = at.load_signing_context()
+    reader, own_member = signing.create_reader_client(), signing.read_config().member
     if made:
-        with show_progress(_READS, as_json=at.as_json):
+        with show_progress(_READ_PROGRESS_LABEL, as_json=at.as_json):
             descendants = reader.list_derived_assets(name, begin, end)
-        print_output(descendants, at.as_json, lambda out: _print_downstream_assets(out, descendants, own))
+        print_output(
+            descendants, at.as_json, lambda out: _print_downstream_assets(out, descendants, own_member)
+        )
         return
-    with show_progress(_READS, as_json=at.as_json):
-        answer = reader.list_asset_uses(name, begin, end)
-    print_output(answer, at.as_json, lambda out: _print_uses(out, answer, own))
+    with show_progress(_READ_PROGRESS_LABEL, as_json=at.as_json):
+        response = reader.list_asset_uses(name, begin, end)
+    print_output(response, at.as_json, lambda out: _print_uses(out, response, own_member))
 
 
-def _print_uses(out: Console, uses: AssetUses, own: str) -> None:
+def _print_uses(out: Console, uses: AssetUses, own_member: str) -> None:
     slot = format_asset_partition(uses["asset"], uses["partition"])
-    rows = (_format_use_row(use, own) for use in uses["uses"])
+    rows = (_format_use_row(use, own_member) for use in uses["uses"])
     print_table(
         out,
         ("WHO", "PURPOSE", "OUTPUT", "STEPS", "LAST USED"),
@@ -108,111 +110,112 @@ def _print_uses(out: Console, uses: AssetUses, own: str) -> None:
             '"Without a result" means that one of your steps wrote nothing, or that this node has not'
             " received a partner's result."
         )
-    _print_partner_copies(out, uses, own)
+    _print_partner_copies(out, uses, own_member)
     for delivery in uses.get("onward", ()):
         out.print(
-            f"{delivery['member']} forwarded derived data to {EVERY.get(delivery['to'], delivery['to'])}:"
+            f"{delivery['member']} forwarded derived data to {RECIPIENT_LABELS.get(delivery['to'], delivery['to'])}:"
             f" {format_count(delivery['versions'], 'version')} of"
             f" {format_asset_partition(delivery['asset'], '')}, most recently"
             f" at {format_time(delivery['last'])}."
         )
-    for look in uses.get("looks", ()):
-        who, seen = (
-            _format_subject(look["who"], own),
-            format_asset_partition(uses["asset"], look["partition"]),
+    for view in uses.get("looks", ()):
+        who, viewed_slot = (
+            _format_subject(view["who"], own_member),
+            format_asset_partition(uses["asset"], view["partition"]),
         )
         out.print(
-            f"{who} viewed the rows at {format_time(look['at'])}: {seen}, generation {look['generation']}."
+            f"{who} viewed the rows at {format_time(view['at'])}: {viewed_slot}, generation {view['generation']}."
         )
     if uses.get("looks_more"):
         out.print(f"{uses['looks_more']} older views are not shown.")
     for recipient in uses.get("keys", ()):
-        who = _format_subject(recipient["who"], own) + (
+        who = _format_subject(recipient["who"], own_member) + (
             f" (worker {recipient['worker']})" if recipient["worker"] else ""
         )
         out.print(
             f"{who} was given the keys for {format_count(recipient['versions'], 'version')}"
-            f" {_FOR[recipient['role']]}, most recently at {format_time(recipient['last'])}."
+            f" {_KEY_ROLE_LABELS[recipient['role']]}, most recently at {format_time(recipient['last'])}."
         )
     _print_coverage_gaps(out, uses["unknown"])
 
 
-def _format_subject(subject: str, own: str) -> str:
-    return shorten_asset_name(subject.removeprefix("spiffe://"), own)
+def _format_subject(subject: str, own_member: str) -> str:
+    return shorten_asset_name(subject.removeprefix("spiffe://"), own_member)
 
 
-def _format_use_row(use: AssetUse, own: str) -> tuple[str, ...]:
-    who = _format_subject(use["who"], own) or f"someone at {use['member']}"
-    kind, without = f" ({use['kind']})" if use["kind"] else "", use["without_result"]
-    steps = f"{use['steps']}, {without} without a result" if without else str(use["steps"])
+def _format_use_row(use: AssetUse, own_member: str) -> tuple[str, ...]:
+    who = _format_subject(use["who"], own_member) or f"someone at {use['member']}"
+    kind, without_result = f" ({use['kind']})" if use["kind"] else "", use["without_result"]
+    steps = f"{use['steps']}, {without_result} without a result" if without_result else str(use["steps"])
     return (
         who + kind,
         use["purpose"] or "-",
-        shorten_asset_name(use["asset"], own),
+        shorten_asset_name(use["asset"], own_member),
         steps,
         format_time_to_minute(use["last"]),
     )
 
 
-def _print_partner_copies(out: Console, uses: AssetUses, own: str) -> None:
+def _print_partner_copies(out: Console, uses: AssetUses, own_member: str) -> None:
     """Print for each partner how many versions it got, and the newest one."""
     copies: defaultdict[tuple[str, bool], list[PartnerCopy]] = defaultdict(list)
     for copy in uses["copies"]:
         copies[copy["to"], copy.get("fetched", False)].append(copy)
-    for (member, fetched), got in copies.items():
-        last, versions = got[0], format_count(len(got), "version")
+    for (member, fetched), received in copies.items():
+        last, versions = received[0], format_count(len(received), "version")
         slot = format_asset_partition(uses["asset"], last["partition"])
-        by = ", ".join(_format_subject(name, own) for name in last.get("approved_by", ()))
-        how = "was sent the tables" if fetched else "received copies"
+        approvers = ", ".join(_format_subject(name, own_member) for name in last.get("approved_by", ()))
+        verb = "was sent the tables" if fetched else "received copies"
         out.print(
-            f"{EVERY.get(member, member)} {how} of {versions}, most recently at {format_time(last['at'])}: {slot},"
-            f" generation {last['generation']}{f', approved by {by}' if by else ''}."
+            f"{RECIPIENT_LABELS.get(member, member)} {verb} of {versions},"
+            f" most recently at {format_time(last['at'])}: {slot},"
+            f" generation {last['generation']}{f', approved by {approvers}' if approvers else ''}."
         )
     if uses["copies_more"]:
         out.print(f"{uses['copies_more']} older copies are not shown.")
 
 
-def _print_downstream_assets(out: Console, descendants: DerivedAssetsResponse, own: str) -> None:
+def _print_downstream_assets(out: Console, descendants: DerivedAssetsResponse, own_member: str) -> None:
 
     print_table(
         out,
         ("ASSET", "INPUTS", "VERSIONS", "LAST WRITTEN", "COPIED TO"),
         (
             (
-                shorten_asset_name(row["asset"], own),
-                format_truncated_list([shorten_asset_name(name, own) for name in row["inputs"]]),
+                shorten_asset_name(row["asset"], own_member),
+                format_truncated_list([shorten_asset_name(name, own_member) for name in row["inputs"]]),
                 row["versions"],
                 format_time_to_minute(row["last"]),
-                ", ".join(EVERY.get(member, member) for member in row["copied_to"]) or "-",
+                ", ".join(RECIPIENT_LABELS.get(member, member) for member in row["copied_to"]) or "-",
             )
             for row in descendants["made"]
         ),
         "This node has no record of assets derived from"
         f" {format_asset_partition(descendants['asset'], descendants['partition'])}.",
     )
-    if old := descendants.get("out_of_date"):
+    if out_of_date := descendants.get("out_of_date"):
         out.print("")
         print_table(
             out,
             ("OUT OF DATE", "VERSIONS", "HELD BY", "COPIES DELETED", "WRITER'S FILES DELETED"),
             (
                 (
-                    shorten_asset_name(row["asset"], own),
+                    shorten_asset_name(row["asset"], own_member),
                     row["versions"],
-                    ", ".join(EVERY.get(member, member) for member in row["had"]),
-                    f"{row['copies_deleted']} of {'' if row['member'] == own else 'at least '}{row['copied']}"
+                    ", ".join(RECIPIENT_LABELS.get(member, member) for member in row["had"]),
+                    f"{row['copies_deleted']} of {'' if row['member'] == own_member else 'at least '}{row['copied']}"
                     if row["copied"]
-                    else ("-" if row["member"] == own else "none known"),
+                    else ("-" if row["member"] == own_member else "none known"),
                     f"{row['deleted']} of {row['versions']}"
                     + (f", according to {row['member']}" if row["deleted"] else ""),
                 )
-                for row in old
+                for row in out_of_date
             ),
             "",
         )
     _print_coverage_gaps(out, descendants["unknown"])
 
 
-def _print_coverage_gaps(out: Console, sentences: list[str]) -> None:
-    if sentences:
-        out.print("Not covered by this node's records:", *(f"  {sentence}" for sentence in sentences))
+def _print_coverage_gaps(out: Console, messages: list[str]) -> None:
+    if messages:
+        out.print("Not covered by this node's records:", *(f"  {message}" for message in messages))

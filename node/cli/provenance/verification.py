@@ -36,7 +36,11 @@ app = create_command_group(
     "verification", "Publish, list, and withdraw reports that confirm or invalidate an asset version."
 )
 
-TABLES: Final = ("application/vnd.comity.table.v1", "application/vnd.comity.table.v2", ENGINE_TABLE)
+TABLE_MEDIA_TYPES: Final = (
+    "application/vnd.comity.table.v1",
+    "application/vnd.comity.table.v2",
+    ENGINE_TABLE,
+)
 """The media types of outputs that are recorded by the digest of a table (docs/spec/table.md)."""
 
 CheckOption = Annotated[
@@ -90,24 +94,24 @@ def publish(
         raise ConfigError("--failed and --passed cannot be used together.")
     if not (failed or passed or file):
         raise ConfigError("Specify --failed or --passed, or pass the version's data file with --file.")
-    hand = at.load_signing_context()
+    signing = at.load_signing_context()
     checks = [CodedReason(code) for code in check or ()]
     if file is not None:
-        name, differences = _compare_file_with_record(hand.create_reader_client(), name, partition, file)
+        name, differences = _compare_file_with_record(signing.create_reader_client(), name, partition, file)
         partition = None
         checks += differences
         if differences and not failed:
-            checked = [asdict(differences[0])]
+            failed_checks = [asdict(differences[0])]
             show_lines(
-                {"actuation": name, "outcome": "differs", "published": False, "checks": checked},
+                {"actuation": name, "outcome": "differs", "published": False, "checks": failed_checks},
                 at.as_json,
                 f"{differences[0].message}. Nothing was published.",
                 "If this is the right file for that version and it has been modified, report the change"
                 " with --failed.",
             )
             raise typer.Exit(NEGATIVE)
-    form = VerificationRequest(name, "failed" if failed else "passed", partition, checks)
-    report = hand.create_operator_client().publish_verification(form)
+    request = VerificationRequest(name, "failed" if failed else "passed", partition, checks)
+    report = signing.create_operator_client().publish_verification(request)
 
     def print_result(out: Console) -> None:
         slot = format_asset_partition(report.asset, report.partition)
@@ -139,8 +143,8 @@ def _compare_file_with_record(
     from comity.node.client import CodedReason
 
     try:
-        with file.open("rb") as opened:
-            digest, size = compute_digest_and_size(opened)
+        with file.open("rb") as stream:
+            digest, size = compute_digest_and_size(stream)
     except OSError as exc:
         raise ConfigError(f"{file}: {exc.strerror}") from exc
     lineage = reader.get_lineage(name, partition)
@@ -149,7 +153,7 @@ def _compare_file_with_record(
             f"{lineage['asset']} has {len(lineage['partitions'])} partitions. Specify one with --partition."
         )
     version = next(row for row in lineage["actuations"] if row["actuation"] == lineage["target"])
-    if version["bound"] and version["media_type"].partition(";")[0] in TABLES:
+    if version["bound"] and version["media_type"].partition(";")[0] in TABLE_MEDIA_TYPES:
         raise ConfigError(
             f"{version['asset']} is a database table. Its record contains a table digest, which cannot be"
             " compared with a file."
@@ -172,8 +176,8 @@ def _read_sidecar_salt(file: Path, asset: str) -> bytes:
     from comity.protocol.exchange.sidecar import SIDECAR_BYTES_MAX, read_sidecar_salt
 
     sidecar = Path(f"{file}.comity")
-    with contextlib.suppress(OSError), sidecar.open("rb") as opened:
-        if salt := read_sidecar_salt(opened.read(SIDECAR_BYTES_MAX)):
+    with contextlib.suppress(OSError), sidecar.open("rb") as stream:
+        if salt := read_sidecar_salt(stream.read(SIDECAR_BYTES_MAX)):
             return salt
     raise ConfigError(
         f"{asset} has a salted digest, but no salt was found in {sidecar}. Specify an unencrypted file that"
@@ -239,11 +243,11 @@ def withdraw(
     """
     from comity.node.client import WithdrawalRequest
 
-    hand = at.load_signing_context()
-    whole = hand.resolve_record_id(record, "verification", "observation")
-    answer = hand.create_operator_client().withdraw_verification(WithdrawalRequest(whole))
+    signing = at.load_signing_context()
+    record_id = signing.resolve_record_id(record, "verification", "observation")
+    response = signing.create_operator_client().withdraw_verification(WithdrawalRequest(record_id))
     show_lines(
-        asdict(answer),
+        asdict(response),
         at.as_json,
-        f"Withdrew the report (revocation {answer.revocation}). All members will be notified.",
+        f"Withdrew the report (revocation {response.revocation}). All members will be notified.",
     )

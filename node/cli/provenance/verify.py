@@ -129,45 +129,47 @@ def verify(
     """
     from comity.node.audit.zip_extraction import extract_if_zipped
 
-    with extract_if_zipped(bundle) as place:
-        if not place.is_dir() and (after or witness or require):
+    with extract_if_zipped(bundle) as unpacked_path:
+        if not unpacked_path.is_dir() and (after or witness or require):
             raise ConfigError(
                 f"--after, --witness, and --require apply only to reports, and {bundle} is not a report"
                 " directory."
             )
-        path = roots or place / "roots.toml"
+        path = roots or unpacked_path / "roots.toml"
         if roots is not None or path.exists():
-            pinned = _read_roots(
-                path, str(roots or bundle / path.name), fingerprint, is_of_folder=roots is None
+            pinned_roots = _read_roots(
+                path, str(roots or bundle / path.name), fingerprint, is_from_report=roots is None
             )
         else:
-            pinned = _find_roots_in_bundle(bundle, None if place.is_dir() else fingerprint)
+            pinned_roots = _find_roots_in_bundle(bundle, None if unpacked_path.is_dir() else fingerprint)
         try:
-            if place.is_dir():
+            if unpacked_path.is_dir():
                 from comity.node.cli.provenance.verify_report import (
                     ReportRequirements,
                     verify_report_directory,
                 )
 
-                is_pinned = fingerprint is not None or place.resolve() not in path.resolve().parents
-                demands = ReportRequirements.from_options(after, witness or (), require or ())
-                verify_report_directory(place, pinned, demands, is_pinned=is_pinned, as_json=as_json)
+                is_pinned = fingerprint is not None or unpacked_path.resolve() not in path.resolve().parents
+                requirements = ReportRequirements.from_options(after, witness or (), require or ())
+                verify_report_directory(
+                    unpacked_path, pinned_roots, requirements, is_pinned=is_pinned, as_json=as_json
+                )
             else:
-                _verify_file(bundle, pinned, as_json=as_json)
+                _verify_file(bundle, pinned_roots, as_json=as_json)
         except VerificationError as exc:
             if exc.reason != "pin_not_reached":
                 raise
-            raise RequestRefusedError(exc.reason, str(exc), hint=_EARLIER_ROOTS) from exc
+            raise RequestRefusedError(exc.reason, str(exc), hint=_EARLIER_ROOTS_HINT) from exc
 
 
-def _read_roots(path: Path, name: str, fingerprint: str | None, *, is_of_folder: bool) -> Roots:
+def _read_roots(path: Path, name: str, fingerprint: str | None, *, is_from_report: bool) -> Roots:
     from comity.attestation.bundles.roots import parse_roots, require_fingerprint
     from comity.node.node_dir.private_files import read_file
 
     # The limit is that of a bundle, so that the parser of roots can say that a longer file has none.
     roots = parse_roots(read_file(path, BUNDLE_BYTES_MAX)[0], name)
     if fingerprint is not None:
-        if is_of_folder:
+        if is_from_report:
             from comity.node.cli.provenance.verify_report import find_roots_by_fingerprint
 
             roots = find_roots_by_fingerprint(fingerprint, path.parent, roots)
@@ -205,7 +207,7 @@ def _find_roots_in_bundle(file: Path, digits: str | None) -> Roots:
     )
 
 
-def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
+def _verify_file(bundle: Path, pinned_roots: Roots, *, as_json: bool) -> None:
     from comity.attestation.bundles.engine_ids import ENGINES
     from comity.attestation.bundles.offline import verify_bundle
     from comity.attestation.bundles.roots import compute_roots_fingerprint
@@ -214,16 +216,16 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
     from comity.protocol.exchange.bundle import decode_bundle
     from comity.protocol.pooling.files import PROOF_MAGIC
 
-    digits = compute_roots_fingerprint(pinned).hex()
+    digits = compute_roots_fingerprint(pinned_roots).hex()
     data, _ = read_file(bundle, BUNDLE_BYTES_MAX)
     if data.startswith(PROOF_MAGIC):
         from comity.node.cli.provenance.verify_pooled import verify_pooled_file
 
-        verify_pooled_file(data, pinned, as_json=as_json)
+        verify_pooled_file(data, pinned_roots, as_json=as_json)
         return
     try:
-        with show_progress("reading the bundle", as_json=as_json) as shown:
-            report = verify_bundle(data, pinned, ENGINES, shown.update)
+        with show_progress("reading the bundle", as_json=as_json) as progress:
+            report = verify_bundle(data, pinned_roots, ENGINES, progress.update)
     except DecodeError as exc:
         raise DecodeError(f"{bundle}: {_explain_decode_error(data, exc)}") from exc
     contents = BundleDescriber(decode_bundle(data).records)
@@ -237,7 +239,7 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
         "cosigned": report.cosigned,
         "fingerprint": digits,
         "coalition": report.coalition.hex(),
-        "coalition_name": pinned.name,
+        "coalition_name": pinned_roots.name,
         "epoch": report.epoch_number,
         "records": report.records,
         "kinds": report.kinds,
@@ -250,10 +252,10 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
         "vouched": build_voucher_rows(report.vouched),
         "members_changed": [asdict(change) for change in report.members_changed],
     }
-    print_output(value, as_json, lambda out: _print_verification_report(out, report, pinned, digits))
+    print_output(value, as_json, lambda out: _print_verification_report(out, report, pinned_roots, digits))
 
 
-_EARLIER_ROOTS = (
+_EARLIER_ROOTS_HINT = (
     "Ask a member for the roots of an epoch that the bundle includes (`comity coalition roots --epoch N`),"
     " or for a new export of the bundle. Obtain the roots through the same channel as your current roots,"
     " never together with the bundle."
@@ -269,7 +271,7 @@ _WRITER_NOTE = (
     "The coalition signed each version's permit. Only the writer signed the record of what the version"
     " contains and that it was committed. The voters did not inspect the data."
 )
-_OF_TARGET = {
+_TARGET_FIELD_MESSAGES = {
     **_WRITER_CLAIMS,
     "restrictions": "Restrictions required by the permits for this version and its inputs: {}.",
     "authors": "Its code was written by {}.",
@@ -282,12 +284,15 @@ def _explain_decode_error(data: bytes, error: DecodeError) -> str:
     """Explain why the data is not a bundle, without exposing the decoding library's error message."""
     if not data:
         return "This is not a bundle. The file is empty."
-    damaged, cause = "The bundle is corrupted or comes from a different version of Comity", error.__cause__
+    corruption_message, cause = (
+        "The bundle is corrupted or comes from a different version of Comity",
+        error.__cause__,
+    )
     if cause is None:
-        return f"{damaged}: {error}"
+        return f"{corruption_message}: {error}"
     if isinstance(cause, DecodeError):
         # The outer error only adds the position of the unreadable record.
-        return f"{damaged}: {str(error).removesuffix(f': {cause}')} cannot be read."
+        return f"{corruption_message}: {str(error).removesuffix(f': {cause}')} cannot be read."
     if isinstance(cause, msgspec.ValidationError):
         return "This is not a bundle. The file is valid MessagePack, but has a different structure."
     try:
@@ -309,8 +314,10 @@ def _format_record_count(kind: str, count: int) -> str:
     return format_count(count, label)
 
 
-def _print_verification_report(out: Console, report: BundleReport, pinned: Roots, fingerprint: str) -> None:
-    out.print(f"Roots: {pinned.name}, pinned at epoch {pinned.epoch_number}")
+def _print_verification_report(
+    out: Console, report: BundleReport, pinned_roots: Roots, fingerprint: str
+) -> None:
+    out.print(f"Roots: {pinned_roots.name}, pinned at epoch {pinned_roots.epoch_number}")
     out.print(f"  fingerprint {fingerprint}")
     out.print("  Compare this fingerprint with one that you obtained directly from the coalition.")
     out.print(f"Level: {report.level}" + (f" ({report.why_not_rejudged})" if report.why_not_rejudged else ""))
@@ -328,17 +335,17 @@ def _print_verification_report(out: Console, report: BundleReport, pinned: Roots
         outcome, kind = target.get("outcome", ""), target["kind"]
         if kind == "actuation":
             outcome, kind = format_version_state(outcome), "version"
-        what = " ".join((outcome, kind, target.get("asset", ""), target.get("partition", "")))
-        under = f", decided under epoch {target['epoch']}" if "epoch" in target else ""
+        description = " ".join((outcome, kind, target.get("asset", ""), target.get("partition", "")))
+        epoch_note = f", decided under epoch {target['epoch']}" if "epoch" in target else ""
         out.print(
-            f"Target: {' '.join(what.split())} by {target['member']} ({shorten_id(target['id'])}){under}"
+            f"Target: {' '.join(description.split())} by {target['member']} ({shorten_id(target['id'])}){epoch_note}"
         )
         if "tier" in target:
             is_signed = target["tier"] > "1" and target["outcome"] == "promoted"
-            signed = ", and signed by the attested execution context" if is_signed else ""
-            out.print(f"  It was written at trust tier {target['tier']}{signed}.")
-        for name in filter(target.get, _OF_TARGET):
-            out.print(f"  {_OF_TARGET[name].format(target[name])}")
+            signature_note = ", and signed by the attested execution context" if is_signed else ""
+            out.print(f"  It was written at trust tier {target['tier']}{signature_note}.")
+        for name in filter(target.get, _TARGET_FIELD_MESSAGES):
+            out.print(f"  {_TARGET_FIELD_MESSAGES[name].format(target[name])}")
         if target.get("accused"):
             out.print(f"  This proves that {target['accused']} signed conflicting records: {target['rule']}.")
         elif "rule" in target:

@@ -23,14 +23,14 @@ from comity.protocol.serialization.body_decoding import try_decode_record
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
-_UNSEEN: Final = "The step did not return a table, so Comity did not observe what it sent."
+_UNOBSERVED_MESSAGE: Final = "The step did not return a table, so Comity did not observe what it sent."
 _FILE_TYPES: Final = ("text/csv", "application/vnd.apache.parquet")
 
 
 def _describe_withheld_columns(version: MaterializationRecord) -> str:
-    names, how = summarize_enforcement(version, [])
+    names, enforcement = summarize_enforcement(version, [])
     parts = [", ".join(map(unescape_column_name, names))] if names else []
-    if unnamed := how.get("columns_unnamed", 0):
+    if unnamed := enforcement.get("columns_unnamed", 0):
         parts.append(
             f"{format_count(unnamed, 'more column' if names else 'column')} (not named in any record)"
         )
@@ -67,48 +67,54 @@ class BundleDescriber:
         header, content = version.record.header, version.body.content
         if header.governance is None:
             return {}
-        is_of_file = content.bound_by is None and not content.salted and header.outcome == "promoted"
+        is_file_digest = content.bound_by is None and not content.salted and header.outcome == "promoted"
         permitted = find_permitted_partition(version.body, self._find)
-        is_unseen = permitted is not None and permitted.group.listed and not content.columns
-        words = {
-            "seen": _UNSEEN if is_unseen else summarize_enforcement(version.body, [])[1].get("seen", ""),
-            "sha256": content.digest.hex() if is_of_file and content.media_type in _FILE_TYPES else "",
+        is_unobserved = permitted is not None and permitted.group.listed and not content.columns
+        descriptions = {
+            "seen": _UNOBSERVED_MESSAGE
+            if is_unobserved
+            else summarize_enforcement(version.body, [])[1].get("seen", ""),
+            "sha256": content.digest.hex() if is_file_digest and content.media_type in _FILE_TYPES else "",
             "columns": ", ".join(map(unescape_column_name, content.columns)),
             "withheld": _describe_withheld_columns(version.body),
             "restrictions": "; ".join(
                 self._describe_restrictions(version.body, header.governance.restrictions)
             ),
         }
-        return {name: text for name, text in words.items() if text}
+        return {name: text for name, text in descriptions.items() if text}
 
     def _describe_restrictions(
-        self, version: MaterializationRecord, terms: Sequence[Obligation]
+        self, version: MaterializationRecord, obligations: Sequence[Obligation]
     ) -> Iterator[str]:
         """Describe the restrictions. A permit has only the keys of columns; inputs and policies supply their names."""
         permitted = find_permitted_partition(version, self._find)
         if permitted is None:
-            yield from (convert_obligation_to_reason(term).describe() for term in terms)
+            yield from (convert_obligation_to_reason(obligation).describe() for obligation in obligations)
             return
         withheld = permitted.list_withheld_columns(self._find)
         entries = filter(None, (policy.find_entry(version.asset) for policy in self._policies))
-        in_policy = (
+        policy_columns = (
             column.name
             for entry in entries
             for column in entry.list_column_classes()
             if column.name[0] != WILDCARD
         )
-        kept = set(map(str.casefold, version.content.columns))
-        names = {name.casefold(): name for name in (*in_policy, *withheld) if name.casefold() not in kept}
+        output_columns = set(map(str.casefold, version.content.columns))
+        names = {
+            name.casefold(): name
+            for name in (*policy_columns, *withheld)
+            if name.casefold() not in output_columns
+        }
         classes = {name: permitted.find_withholding_classes(name) for name in sorted(names.values())}
-        for term in terms:
-            of_term = get_withheld_classes([term])
-            columns = [unescape_column_name(name) for name in classes if classes[name] & of_term]
-            yield convert_obligation_to_reason(term).describe() + (
+        for obligation in obligations:
+            withheld_classes = get_withheld_classes([obligation])
+            columns = [unescape_column_name(name) for name in classes if classes[name] & withheld_classes]
+            yield convert_obligation_to_reason(obligation).describe() + (
                 f" (including {format_truncated_list(columns)})" if columns else ""
             )
         if others := [name for name in withheld if not permitted.find_withholding_classes(name)]:
             yield f"omit {format_truncated_list(list(map(unescape_column_name, others)))}"
         keys = permitted.get_withheld_keys()
-        of_classes = (name for name in version.content.columns if compute_matching_keys(name) & keys)
-        if exempt := [name for name in of_classes if not permitted.find_withholding_classes(name)]:
+        classified_columns = (name for name in version.content.columns if compute_matching_keys(name) & keys)
+        if exempt := [name for name in classified_columns if not permitted.find_withholding_classes(name)]:
             yield f"exempt {format_truncated_list(list(map(unescape_column_name, exempt)))} from these classes"

@@ -29,21 +29,21 @@ _LIMITATIONS = (
 )
 
 
-def verify_pooled_file(data: bytes, pinned: Roots, *, as_json: bool) -> None:
-    report = verify_pooled_proof(decode_pooled_proof(data), pinned, ENGINES)
+def verify_pooled_file(data: bytes, pinned_roots: Roots, *, as_json: bool) -> None:
+    report = verify_pooled_proof(decode_pooled_proof(data), pinned_roots, ENGINES)
     # The counts of all bins fill screens. They are in the JSON.
-    question, figures = report.question, build_display_table(report.terms, report.pooled, in_full=False)
+    query, aggregates = report.question, build_display_table(report.terms, report.pooled, detailed=False)
     value = {
         "verified": True,
         "level": report.records.level,
-        "fingerprint": compute_roots_fingerprint(pinned).hex(),
+        "fingerprint": compute_roots_fingerprint(pinned_roots).hex(),
         "coalition": report.records.coalition.hex(),
-        "coalition_name": pinned.name,
-        "question": question.id.hex(),
-        "asker": question.member,
-        "sql": question.body.sql,
-        "purpose": question.body.purpose,
-        "asked": list(question.body.sites),
+        "coalition_name": pinned_roots.name,
+        "question": query.id.hex(),
+        "asker": query.member,
+        "sql": query.body.sql,
+        "purpose": query.body.purpose,
+        "asked": list(query.body.sites),
         "sites": list(report.pooled.sites),
         "omitted_sites": list(report.omitted_sites),
         "cuts": format_data_cut_dates(report.cuts),
@@ -51,24 +51,26 @@ def verify_pooled_file(data: bytes, pinned: Roots, *, as_json: bool) -> None:
         "pooled": msgspec.to_builtins(report.pooled),
         "limitations": list(_LIMITATIONS),
     }
-    print_output(value, as_json, lambda out: _print_pooled_report(out, report, pinned, figures))
+    print_output(value, as_json, lambda out: _print_pooled_report(out, report, pinned_roots, aggregates))
 
 
-def _print_pooled_report(out: Console, report: PooledReport, pinned: Roots, figures: DisplayTable) -> None:
-    question, pooled, records = report.question, report.pooled, report.records
+def _print_pooled_report(
+    out: Console, report: PooledReport, pinned_roots: Roots, aggregates: DisplayTable
+) -> None:
+    query, pooled, records = report.question, report.pooled, report.records
     out.print(
-        f"Verified at level {records.level}. Coalition {pinned.name},"
-        f" fingerprint {compute_roots_fingerprint(pinned).hex()}.",
+        f"Verified at level {records.level}. Coalition {pinned_roots.name},"
+        f" fingerprint {compute_roots_fingerprint(pinned_roots).hex()}.",
         LEVEL_MEANINGS[records.level],
         *filter(None, [records.why_not_rejudged, *records.notes]),
-        f"{question.member} submitted query {shorten_id(question.id.hex())} at {format_time(question.header.at)}, for"
-        f" {question.body.purpose}:",
-        *(VerbatimText(f"| {line}") for line in question.body.sql.splitlines()),
+        f"{query.member} submitted query {shorten_id(query.id.hex())} at {format_time(query.header.at)}, for"
+        f" {query.body.purpose}:",
+        *(VerbatimText(f"| {line}") for line in query.body.sql.splitlines()),
         "These sites signed their responses, each covered by the site's offer and a permit:"
         f" {', '.join(pooled.sites)}.",
     )
     print_membership_changes(out, records)
-    if absent := [site for site in question.body.sites if site not in pooled.sites]:
+    if absent := [site for site in query.body.sites if site not in pooled.sites]:
         out.print(f"These sites were queried but are not included in the result: {', '.join(absent)}.")
     if pooled.plan.where:
         out.print(VerbatimText(f"The sites counted only the rows where {pooled.plan.where}."))
@@ -86,11 +88,11 @@ def _print_pooled_report(out: Console, report: PooledReport, pinned: Roots, figu
             f" {shorten_id(report.version.hex())}:",
             "",
         )
-    rows = ([cell.text for cell in row] for row in figures.rows)
-    print_table(out, figures.headings, rows, "No site released any groups.")
+    rows = ([cell.text for cell in row] for row in aggregates.rows)
+    print_table(out, aggregates.headings, rows, "No site released any groups.")
     out.print(
         "",
         *iter_data_cut_notes(report.cuts),
-        *figures.notes,
+        *aggregates.notes,
         *_LIMITATIONS,
     )

@@ -18,18 +18,18 @@ from comity.node.audit.headline import Headline, build_headline
 from comity.node.audit.report_verification import ReportCheckResult, verify_report
 from comity.node.audit.rows import OUTCOMES
 from comity.node.audit.signed_folder import (
-    PROOF,
+    PROOF_FILE,
     build_folder_error,
     read_verified_bundle,
     verify_folder_statement,
 )
-from comity.node.audit.statement import PAGE
+from comity.node.audit.statement import HTML_FILE
 from comity.node.audit.timeline import HeadlineQuestion
 from comity.node.audit.usage import read_usage_lines
 from comity.node.audit.witnesses import add_witness_confirmation
 from comity.node.cli.provenance.report_output import (
     LEVEL_MEANINGS,
-    SAID_MAX,
+    PRINTED_FINDINGS_MAX,
     convert_coverage_to_dict,
     format_row_totals,
     print_coverage,
@@ -42,13 +42,13 @@ from comity.node.cli.terminal.output import Console, print_output
 from comity.node.cli.terminal.progress import show_progress
 from comity.protocol.errors import ConfigError, DecodeError
 
-_UNCHECKED: Final = (
+_PAGE_UNVERIFIED_WARNING: Final = (
     "The HTML page was not verified, because this report uses a format from an older version of Comity. Do"
-    f" not rely on {PAGE} or on the `text` column in the tables. Rows for copies, approvals, and declines"
+    f" not rely on {HTML_FILE} or on the `text` column in the tables. Rows for copies, approvals, and declines"
     " may be missing. Request a new report."
 )
 
-_OF_FILE_MANAGERS: Final = re.compile(r"(^|/)(\.DS_Store|\._[^/]*|Thumbs\.db|desktop\.ini)\Z")
+_OS_METADATA_FILES: Final = re.compile(r"(^|/)(\.DS_Store|\._[^/]*|Thumbs\.db|desktop\.ini)\Z")
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,24 +76,28 @@ class ReportRequirements:
 
 
 def verify_report_directory(
-    folder: Path, roots: Roots, demands: ReportRequirements, *, is_pinned: bool, as_json: bool
+    folder: Path, roots: Roots, requirements: ReportRequirements, *, is_pinned: bool, as_json: bool
 ) -> None:
     """Check a folder, and print the result. With `is_pinned`, the reader knows the roots from elsewhere."""
-    with show_progress("checking the files", as_json=as_json) as shown:
+    with show_progress("checking the files", as_json=as_json) as progress:
         statement, unlisted = verify_folder_statement(folder, roots)
-        checked = verify_report(folder, roots, shown.update) if statement.claim == "audit" else None
-        lines = read_usage_lines(folder, statement) if checked is None else []
-        continues = _check_witnesses_and_continuity(folder, roots, checked, demands, shown.update)
+        checked_report = verify_report(folder, roots, progress.update) if statement.claim == "audit" else None
+        lines = read_usage_lines(folder, statement) if checked_report is None else []
+        continues = _check_witnesses_and_continuity(
+            folder, roots, checked_report, requirements, progress.update
+        )
     headline = (
-        build_headline(checked.audit, checked.verdict, checked.unproved_row_count)
-        if checked and checked.verdict
+        build_headline(checked_report.audit, checked_report.verdict, checked_report.unproved_row_count)
+        if checked_report and checked_report.verdict
         else None
     )
-    answers = headline.answers if headline and checked and checked.audit.has_frozen_wording else ()
+    answers = (
+        headline.answers if headline and checked_report and checked_report.audit.has_frozen_wording else ()
+    )
     met = {answer.part for answer in answers if answer.is_yes}
     # A reader could take an added page for a part of the report.
-    added = [name for name in unlisted if not _OF_FILE_MANAGERS.search(name)]
-    unmet = [part for part in demands.parts if added or part not in met]
+    unsigned_files = [name for name in unlisted if not _OS_METADATA_FILES.search(name)]
+    unmet = [part for part in requirements.parts if unsigned_files or part not in met]
     value: dict[str, Any] = {"verified": True, "claim": statement.claim, "member": statement.member}
     value |= {
         "made": statement.made,
@@ -106,15 +110,15 @@ def verify_report_directory(
         "unlisted": unlisted,
         "unmet": unmet,
     }
-    if checked is not None:
-        value |= _convert_report_to_dict(checked) | {
+    if checked_report is not None:
+        value |= _convert_report_to_dict(checked_report) | {
             "continues": continues,
             "headline": headline and headline.to_json(),
         }
 
     def print_result(out: Console) -> None:
-        if checked is not None:
-            _print_headline(out, checked, headline)
+        if checked_report is not None:
+            _print_headline(out, checked_report, headline)
         out.print(f"Roots: {roots.name}, pinned at epoch {roots.epoch_number}")
         out.print(f"  fingerprint {value['fingerprint']}")
         if not is_pinned:
@@ -126,24 +130,24 @@ def verify_report_directory(
             f"Signed by {statement.member} at {format_time(statement.made)}. None of the signed files has been"
             " modified."
         )
-        if checked is None:
+        if checked_report is None:
             out.print(
                 f"This is a usage statement with {format_count(len(lines), 'line')}. Members can check it with"
                 " `comity usage --compare`."
             )
         else:
-            _print_verification_details(out, checked)
-        for name in unlisted[:SAID_MAX]:
+            _print_verification_details(out, checked_report)
+        for name in unlisted[:PRINTED_FINDINGS_MAX]:
             out.print(f"Note: {name} is not covered by the signature.")
         if unmet:
-            why = (
+            hint = (
                 " Remove the unsigned files."
-                if added
+                if unsigned_files
                 else ""
                 if answers
                 else " This option requires a report whose HTML page can be verified."
             )
-            out.print(f"--require conditions not met: {', '.join(unmet)}.{why}")
+            out.print(f"--require conditions not met: {', '.join(unmet)}.{hint}")
 
     print_output(value, as_json, print_result)
     if value.get("missing_count") or unmet:
@@ -153,110 +157,117 @@ def verify_report_directory(
 def _check_witnesses_and_continuity(
     folder: Path,
     roots: Roots,
-    checked: ReportCheckResult | None,
-    demands: ReportRequirements,
+    checked_report: ReportCheckResult | None,
+    requirements: ReportRequirements,
     progress: OnProgress,
 ) -> bool | None:
     """Apply `--witness` and `--after` to the verdict. Return whether the report continues the earlier report."""
-    if checked is None or checked.verdict is None:
-        if demands.after or demands.witnesses:
+    if checked_report is None or checked_report.verdict is None:
+        if requirements.after or requirements.witnesses:
             raise build_folder_error(
                 "the directory contains no log, so --after and --witness cannot be checked. Request a new"
                 " report"
             )
         return None
-    if demands.witnesses:
-        add_witness_confirmation(checked.verdict, folder, checked.audit, demands.witnesses)
-    with open_earlier_report(demands.after, roots.coalition, checked.audit.member) as earlier:
-        if earlier is not None and earlier.audit.question.before < checked.audit.question.since:
-            checked.gap = earlier.audit.question.before, checked.audit.question.since
+    if requirements.witnesses:
+        add_witness_confirmation(checked_report.verdict, folder, checked_report.audit, requirements.witnesses)
+    with open_earlier_report(requirements.after, roots.coalition, checked_report.audit.member) as earlier:
+        if earlier is not None and earlier.audit.question.before < checked_report.audit.question.since:
+            checked_report.gap = earlier.audit.question.before, checked_report.audit.question.since
         return (
-            check_log_continuity(checked.verdict, folder, checked.audit, earlier, progress)
+            check_log_continuity(checked_report.verdict, folder, checked_report.audit, earlier, progress)
             if earlier
             else None
         )
 
 
-def _convert_report_to_dict(checked: ReportCheckResult) -> dict[str, Any]:
-    audit, verdict = checked.audit, checked.verdict
+def _convert_report_to_dict(checked_report: ReportCheckResult) -> dict[str, Any]:
+    audit, verdict = checked_report.audit, checked_report.verdict
     return {
-        "level": checked.level,
+        "level": checked_report.level,
         "rows": sum(audit.totals.values()),
-        "rows_unproved": checked.unproved_row_count,
+        "rows_unproved": checked_report.unproved_row_count,
         "totals": audit.totals,
-        "records": checked.records,
-        "notes": [*checked.notes, *filter(None, [checked.difference])],
-        "votes_rejudged": checked.votes_rejudged,
-        "reworded": sorted(checked.reworded),
+        "records": checked_report.records,
+        "notes": [*checked_report.notes, *filter(None, [checked_report.difference])],
+        "votes_rejudged": checked_report.votes_rejudged,
+        "reworded": sorted(checked_report.reworded),
         "form": audit.v,
-        "left_out": checked.left_out,
-        "page_checked": checked.is_page_verified,
-        "gap": checked.gap,
+        "left_out": checked_report.left_out,
+        "page_checked": checked_report.is_page_verified,
+        "gap": checked_report.gap,
         "since": audit.question.since,
         "before": audit.question.before,
         "filter": dict(audit.question.list_filters()),
-        "members_changed": [asdict(change) for change in checked.proof.report.members_changed],
+        "members_changed": [asdict(change) for change in checked_report.proof.report.members_changed],
         **convert_coverage_to_dict(verdict.coverage if verdict else audit.coverage),
         **(verdict.to_json() if verdict else {"enforced": None, "timeline": [], "log": None}),
     }
 
 
-def _print_headline(out: Console, checked: ReportCheckResult, headline: Headline | None) -> None:
-    if checked.difference:
-        out.print(f"The report is incorrect: {checked.difference}")
-    if not checked.audit.has_frozen_wording:
-        derived = {outcome: checked.totals[outcome] for outcome in OUTCOMES if checked.totals[outcome]}
-        out.print(_UNCHECKED, f"Totals derived from the records: {format_row_totals(derived)}.")
-    if checked.gap is not None:
+def _print_headline(out: Console, checked_report: ReportCheckResult, headline: Headline | None) -> None:
+    if checked_report.difference:
+        out.print(f"The report is incorrect: {checked_report.difference}")
+    if not checked_report.audit.has_frozen_wording:
+        derived = {
+            outcome: checked_report.totals[outcome] for outcome in OUTCOMES if checked_report.totals[outcome]
+        }
+        out.print(_PAGE_UNVERIFIED_WARNING, f"Totals derived from the records: {format_row_totals(derived)}.")
+    if checked_report.gap is not None:
         out.print(
-            f"Neither report covers the period from {format_time(checked.gap[0])} to {format_time(checked.gap[1] - 1)}."
+            f"Neither report covers the period from {format_time(checked_report.gap[0])} to"
+            f" {format_time(checked_report.gap[1] - 1)}."
         )
-    if checked.verdict is not None and headline is not None:
-        print_verdict(out, checked.audit, checked.verdict, headline)
+    if checked_report.verdict is not None and headline is not None:
+        print_verdict(out, checked_report.audit, checked_report.verdict, headline)
 
 
-def _print_verification_details(out: Console, checked: ReportCheckResult) -> None:
-    print_membership_changes(out, checked.proof.report)
-    if checked.is_page_verified:
+def _print_verification_details(out: Console, checked_report: ReportCheckResult) -> None:
+    print_membership_changes(out, checked_report.proof.report)
+    if checked_report.is_page_verified:
         out.print(
             "The HTML page and tables match the records, except for items marked as the operator's"
             " unconfirmed claims."
         )
     out.print(
-        f"Rows confirmed by the records: {checked.totals.total()} of {format_row_totals(checked.audit.totals)}."
+        "Rows confirmed by the records:"
+        f" {checked_report.totals.total()} of {format_row_totals(checked_report.audit.totals)}."
     )
-    if checked.unproved_row_count:
+    if checked_report.unproved_row_count:
         out.print("  The remaining rows have no bundle, so they are the node's unconfirmed claims.")
-    if checked.bundles:
-        judged = format_count(checked.votes_rejudged, "vote")
+    if checked_report.bundles:
+        vote_count = format_count(checked_report.votes_rejudged, "vote")
         out.print(
-            f"Level: {checked.level}, with {format_count(checked.records, 'record')} verified and {judged}"
+            f"Level: {checked_report.level},"
+            f" with {format_count(checked_report.records, 'record')} verified and {vote_count}"
             " re-evaluated."
         )
-        out.print(f"  {LEVEL_MEANINGS[checked.level]}")
-    if checked.verdict is None:
+        out.print(f"  {LEVEL_MEANINGS[checked_report.level]}")
+    if checked_report.verdict is None:
         out.print(
             "This report was generated by an older version of Comity. It contains no log, so its"
             " completeness cannot be verified."
         )
-    if checked.verdict is None or not (checked.verdict.coverage.missing_count or checked.verdict.has_losses):
-        out.print(f"According to {checked.audit.member} (unconfirmed):")
-        print_coverage(out, checked.audit, checked.verdict, indent="  ")
-    for note in checked.notes:
+    if checked_report.verdict is None or not (
+        checked_report.verdict.coverage.missing_count or checked_report.verdict.has_losses
+    ):
+        out.print(f"According to {checked_report.audit.member} (unconfirmed):")
+        print_coverage(out, checked_report.audit, checked_report.verdict, indent="  ")
+    for note in checked_report.notes:
         out.print(f"Note: {note}.")
-    for row in checked.left_out[:SAID_MAX]:
+    for row in checked_report.left_out[:PRINTED_FINDINGS_MAX]:
         out.print(f"The report omits or misstates this row, which was derived from its bundles: {row}")
-    if len(checked.left_out) > SAID_MAX:
+    if len(checked_report.left_out) > PRINTED_FINDINGS_MAX:
         out.print("Use --json to list more of these rows.")
 
 
 def find_roots_by_fingerprint(digits: str, folder: Path, roots: Roots) -> Roots:
     """Return the roots of the folder's epoch that has this fingerprint, or else `roots`. Each epoch has new roots."""
-    wanted = "".join(digits.split()).lower()
-    if compute_roots_fingerprint(roots).hex().startswith(wanted):
+    prefix = "".join(digits.split()).lower()
+    if compute_roots_fingerprint(roots).hex().startswith(prefix):
         return roots
-    for number, epoch in enumerate(read_verified_bundle(folder, PROOF, roots).epochs):
+    for number, epoch in enumerate(read_verified_bundle(folder, PROOF_FILE, roots).epochs):
         earlier = Roots(roots.coalition, number, epoch.id, epoch.body.coalition_name, epoch.body.started)
-        if compute_roots_fingerprint(earlier).hex().startswith(wanted):
+        if compute_roots_fingerprint(earlier).hex().startswith(prefix):
             return earlier
     return roots

@@ -19,7 +19,7 @@ VALUES_SHOWN_MAX: Final = 10
 app = create_command_group()
 
 
-@register_command(app, "withheld", "comity withheld", "comity withheld monthly --json", in_each=True)
+@register_command(app, "withheld", "comity withheld", "comity withheld monthly --json", per_coalition=True)
 def withheld(
     at: CommonOptions,
     asset: Annotated[
@@ -37,10 +37,10 @@ def withheld(
     """
     from comity.node.signing.known_names import load_known_names
 
-    hand = at.load_signing_context()
-    client, member = hand.create_operator_client(), hand.read_config().member
+    signing = at.load_signing_context()
+    client, member = signing.create_operator_client(), signing.read_config().member
     name, partition = parse_asset_partition(asset)
-    whole = qualify_asset_pattern(name, member=member) if name else ""
+    asset_id = qualify_asset_pattern(name, member=member) if name else ""
     page = client.list_withheld_rows(name)
     rows = page["withheld"]
     while page["next"]:
@@ -48,12 +48,12 @@ def withheld(
         rows += page["withheld"]
     if partition is not None:
         rows = [row for row in rows if row["partition"] == partition]
-    is_partners = bool(whole) and get_member_id(whole) != member
-    nothing = f"No row filter has removed any rows from {asset or f'the tables of {member}'}."
-    if is_partners:
-        nothing = f"Only the organization that writes {name} can see which rows were removed from it."
-    if whole and not rows and (known := load_known_names(hand)) is not None:
-        print_warnings(known.list_asset_warnings((whole,)), strict=False)
+    is_partner_asset = bool(asset_id) and get_member_id(asset_id) != member
+    empty_message = f"No row filter has removed any rows from {asset or f'the tables of {member}'}."
+    if is_partner_asset:
+        empty_message = f"Only the organization that writes {name} can see which rows were removed from it."
+    if asset_id and not rows and (known := load_known_names(signing)) is not None:
+        print_warnings(known.list_asset_warnings((asset_id,)), strict=False)
 
     def print_result(out: Console) -> None:
         print_table(
@@ -70,9 +70,9 @@ def withheld(
                 )
                 for row in rows
             ),
-            nothing,
+            empty_message,
         )
-        if not rows and not is_partners:
+        if not rows and not is_partner_asset:
             out.print("Rows that a `comity exec` command removes in its own code are not recorded.")
         if any(row["values"] for row in rows):
             days = format_count(page["days"], "day")
@@ -91,5 +91,5 @@ def withheld(
 
 def _format_withheld_values(rows: WithheldRows) -> str:
     more = len(rows["values"]) - VALUES_SHOWN_MAX
-    listed = ", ".join(rows["values"][:VALUES_SHOWN_MAX])
-    return f"{listed}, and {more} more" if more > 0 else listed or "-"
+    shown_values = ", ".join(rows["values"][:VALUES_SHOWN_MAX])
+    return f"{shown_values}, and {more} more" if more > 0 else shown_values or "-"

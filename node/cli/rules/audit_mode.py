@@ -33,15 +33,15 @@ app = create_command_group(
     "audit-mode", "Run assets without enforcement, and report what the policy would change."
 )
 
-_ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", "ungoverned")
+_OUTCOME_ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", "ungoverned")
 """The outcomes in the order of the report: first come the assets for which policy would change something."""
-_WORDING: Final = itemgetter("outcome", "message", "in_newest", "outdated", "readers", "advice")
+_GROUPING_KEY: Final = itemgetter("outcome", "message", "in_newest", "outdated", "readers", "advice")
 """Assets share an entry of the report if these fields agree in all their reasons."""
-_END: Final = "comity audit-mode end "
-_DOCTOR: Final = "To diagnose the problem, run `comity node doctor`."
-STARTING_S: Final = 30.0
+_END_COMMAND_PREFIX: Final = "comity audit-mode end "
+_DOCTOR_HINT: Final = "To diagnose the problem, run `comity node doctor`."
+NODE_WAIT_S: Final = 30.0
 """Longest wait for a node that holds its store and does not answer, because it starts or stops."""
-LOOK_EVERY_S: Final = 0.2
+POLL_INTERVAL_S: Final = 0.2
 """Seconds between two attempts in that time."""
 
 PatternsArgument = Annotated[
@@ -64,7 +64,7 @@ def start(at: CommonOptions, patterns: PatternsArgument) -> None:
     restart. The node signs a record of the change, which appears in `comity audit` reports. Partners do not
     see these steps, and their outputs have no lineage.
     """
-    _switch_audit_mode(at, patterns, begins=True)
+    _switch_audit_mode(at, patterns, enable=True)
 
 
 @register_command(app, "end", "comity audit-mode end released", "comity audit-mode end '*/**'")
@@ -75,38 +75,38 @@ def end(at: CommonOptions, patterns: PatternsArgument) -> None:
     read a governed input without lineage. Before you end audit mode for an asset, end it for the asset's
     inputs and materialize those inputs again.
     """
-    _switch_audit_mode(at, patterns, begins=False)
+    _switch_audit_mode(at, patterns, enable=False)
 
 
-def _switch_audit_mode(at: CommonOptions, patterns: list[str], *, begins: bool) -> None:
+def _switch_audit_mode(at: CommonOptions, patterns: list[str], *, enable: bool) -> None:
     from comity.node.client.audit_mode_file import read_audit_mode_patterns
     from comity.node.node_dir.config import read_config
     from comity.node.node_dir.node_directory import read_governed_file, write_audit_mode_file
     from comity.node.node_dir.restore_history import read_restores
 
-    hand = at.load_signing_context()
-    home, domains = hand.home, hand.read_member_domains()
+    signing = at.load_signing_context()
+    home, domains = signing.home, signing.read_member_domains()
     member = read_config(home.config).member
-    observed = before = read_audit_mode_patterns(home.path)
-    wholes = [
+    setting = previous_setting = read_audit_mode_patterns(home.path)
+    full_patterns = [
         qualify_asset_pattern(text, member=member, domains=domains, of_everybody=True) for text in patterns
     ]
-    for pattern in wholes:
-        observed = observed.with_included(pattern) if begins else observed.with_excluded(pattern)
-    if observed != before:
-        write_audit_mode_file(home, observed)
-    problem = _sign_change(hand) if home.governed.exists() else ""
-    noted = read_governed_file(home)
+    for pattern in full_patterns:
+        setting = setting.with_included(pattern) if enable else setting.with_excluded(pattern)
+    if setting != previous_setting:
+        write_audit_mode_file(home, setting)
+    problem = _sign_change(signing) if home.governed.exists() else ""
+    governed_file = read_governed_file(home)
     warnings = [
         f"No policy covers {unescape_asset_names(name)}. Check that the name is correct."
-        for name in wholes
-        if noted
+        for name in full_patterns
+        if governed_file
         and "*" not in name
-        and not any(matches_pattern(covered, name) for covered in noted.get("patterns", ()))
+        and not any(matches_pattern(covered, name) for covered in governed_file.get("patterns", ()))
     ]
     # Another command may have changed the setting meanwhile. A node of an earlier release signs nothing.
-    if "signed" in noted and tuple(noted["signed"]) not in (
-        observed.patterns,
+    if "signed" in governed_file and tuple(governed_file["signed"]) not in (
+        setting.patterns,
         read_audit_mode_patterns(home.path).patterns,
     ):
         problem = (
@@ -114,46 +114,46 @@ def _switch_audit_mode(at: CommonOptions, patterns: list[str], *, begins: bool) 
             or "the node's disk was reverted to an earlier state, or a coalition is unavailable or is"
             " missing a certificate or policy"
         )
-        if begins:
-            write_audit_mode_file(home, before)
+        if enable:
+            write_audit_mode_file(home, previous_setting)
             raise ConfigError(
                 "Audit mode was not enabled, because the node cannot sign the change:"
-                f" {problem.removesuffix('.')}. {_DOCTOR}"
+                f" {problem.removesuffix('.')}. {_DOCTOR_HINT}"
             )
         warnings.append(
             "The policy is now enforced, but the node cannot sign the change yet:"
-            f" {problem.removesuffix('.')}. {_DOCTOR}"
+            f" {problem.removesuffix('.')}. {_DOCTOR_HINT}"
         )
-    elif not noted and read_restores(home):
+    elif not governed_file and read_restores(home):
         warnings.append(
             "Audit mode will not take effect until the restored node has started and signed the change."
         )
     print_warnings(warnings, strict=False)
-    value = {"patterns": list(observed.patterns), "warnings": warnings}
+    value = {"patterns": list(setting.patterns), "warnings": warnings}
     show_lines(value, at.as_json, _describe_audit_mode_setting(value["patterns"]))
 
 
-def _sign_change(hand: SigningContext) -> str:
+def _sign_change(signing: SigningContext) -> str:
     """Have the node sign the setting, or sign it for a stopped node. Returns the error that prevents it, if any."""
     from comity.node.client.node_errors import NodeNotRunningError, NodeStartingError
     from comity.node.store.lock import StoreInUseError
 
-    end = time.monotonic() + STARTING_S
+    deadline = time.monotonic() + NODE_WAIT_S
     while True:
         try:
             try:
-                hand.create_bridge_client().get_governed_assets()
+                signing.create_bridge_client().get_governed_assets()
             except NodeStartingError:
                 raise
             except NodeNotRunningError:
                 from comity.node.offline_signing import open_stopped_node
 
-                with open_stopped_node(hand.home):
+                with open_stopped_node(signing.home):
                     pass
         except ComityError as exc:
-            if not isinstance(exc, NodeStartingError | StoreInUseError) or time.monotonic() > end:
+            if not isinstance(exc, NodeStartingError | StoreInUseError) or time.monotonic() > deadline:
                 return str(exc)
-            time.sleep(LOOK_EVERY_S)
+            time.sleep(POLL_INTERVAL_S)
         else:
             return ""
 
@@ -172,7 +172,7 @@ def _describe_audit_mode_setting(patterns: list[str]) -> str:
     "comity audit-mode report",
     "comity audit-mode report --asset 'reports/**' --days 7",
     "comity audit-mode report --json",
-    in_each=True,
+    per_coalition=True,
 )
 def report(
     at: CommonOptions,
@@ -211,20 +211,20 @@ def print_audit_mode_report(out: Console, report: AuditModeReport) -> None:
     if not report["assets"]:
         out.print(f"No {'other ' if enforced else ''}steps ran in audit mode during this period.")
     elif report["ungoverned"]:
-        named = format_truncated_list(report["ungoverned"])
-        without = f"{len(report['ungoverned'])} of them not covered by any policy: {named}"
-        out.print(f"{format_count(report['assets'], 'asset')}, {without}.")
+        asset_names = format_truncated_list(report["ungoverned"])
+        ungoverned_note = f"{len(report['ungoverned'])} of them not covered by any policy: {asset_names}"
+        out.print(f"{format_count(report['assets'], 'asset')}, {ungoverned_note}.")
     else:
         out.print(f"{format_count(report['assets'], 'asset')}, each covered by a policy.")
-    alike: defaultdict[str, list[list[AuditModeEntry]]] = defaultdict(list)
+    similar: defaultdict[str, list[list[AuditModeEntry]]] = defaultdict(list)
     for _, entries in groupby(report["observations"], key=lambda entry: entry["asset"]):
-        listed = list(entries)
-        alike[repr([_WORDING(entry) for entry in listed])].append(listed)
-    for group in sorted(alike.values(), key=lambda group: _rank_by_worst_outcome(group[0])):
+        asset_entries = list(entries)
+        similar[repr([_GROUPING_KEY(entry) for entry in asset_entries])].append(asset_entries)
+    for group in sorted(similar.values(), key=lambda group: _rank_by_worst_outcome(group[0])):
         _print_asset_group(out, group)
-    if left_open := report.get("left_open"):
+    if policy_gaps := report.get("left_open"):
         out.print()
-        print_policy_gaps(out, left_open)
+        print_policy_gaps(out, policy_gaps)
 
 
 def print_policy_gaps(out: Console, gaps: Sequence[ClassificationGap]) -> None:
@@ -237,32 +237,44 @@ def print_policy_gaps(out: Console, gaps: Sequence[ClassificationGap]) -> None:
         out.print(f"  {gap['asset']}: {gap['message']}")
 
 
-def _rank_by_worst_outcome(listed: Sequence[AuditModeEntry]) -> int:
+def _rank_by_worst_outcome(asset_entries: Sequence[AuditModeEntry]) -> int:
     """The place of an asset in the report, by the worst outcome of its newest run."""
-    return min((_ORDER.index(row["outcome"]) for row in listed if row["in_newest"]), default=len(_ORDER))
+    return min(
+        (_OUTCOME_ORDER.index(row["outcome"]) for row in asset_entries if row["in_newest"]),
+        default=len(_OUTCOME_ORDER),
+    )
 
 
 def _print_asset_group(out: Console, group: list[list[AuditModeEntry]]) -> None:
     """Print how the steps of some assets would have been decided, and what to do next. All have the same reasons."""
     out.print()
-    out.print(", ".join(listed[0]["asset"] for listed in group))
+    out.print(", ".join(asset_entries[0]["asset"] for asset_entries in group))
     # The node lists the worst outcome first, which is the outcome of the run.
-    reasons = sorted(zip(*group, strict=True), key=lambda same: not same[0]["in_newest"])
+    reasons = sorted(zip(*group, strict=True), key=lambda reason_entries: not reason_entries[0]["in_newest"])
     outcome = reasons[0][0]["outcome"]
-    current = [same for same in reasons if same[0]["in_newest"]] or reasons[:1]
-    leading = max((same for same in current if same[0]["outcome"] == outcome), key=_list_run_counts)
+    current = [reason_entries for reason_entries in reasons if reason_entries[0]["in_newest"]] or reasons[:1]
+    leading = max(
+        (reason_entries for reason_entries in current if reason_entries[0]["outcome"] == outcome),
+        key=_list_run_counts,
+    )
     out.print(f"  {outcome}, {_format_run_count(leading)}, {_format_period(leading)}")
-    for same in current:
-        prefix = "" if same[0]["outcome"] == outcome else f"also {same[0]['outcome']}: "
+    for reason_entries in current:
+        prefix = "" if reason_entries[0]["outcome"] == outcome else f"also {reason_entries[0]['outcome']}: "
         suffix = (
-            "" if _list_run_counts(same) == _list_run_counts(leading) else f" ({_format_frequency(same)})"
+            ""
+            if _list_run_counts(reason_entries) == _list_run_counts(leading)
+            else f" ({_format_frequency(reason_entries)})"
         )
-        if message := same[0]["message"]:
+        if message := reason_entries[0]["message"]:
             out.print(f"    {prefix}{escape_inline(message)}{suffix}")
-    _print_next_steps(out, [entry for same in current for entry in same])
-    for same in reasons[len(current) :]:
-        because = f": {escape_inline(same[0]['message'])}" if same[0]["message"] else ""
-        out.print(f"    previously {same[0]['outcome']}{because} ({_format_frequency(same)})")
+    _print_next_steps(out, [entry for reason_entries in current for entry in reason_entries])
+    for reason_entries in reasons[len(current) :]:
+        message_suffix = (
+            f": {escape_inline(reason_entries[0]['message'])}" if reason_entries[0]["message"] else ""
+        )
+        out.print(
+            f"    previously {reason_entries[0]['outcome']}{message_suffix} ({_format_frequency(reason_entries)})"
+        )
 
 
 def _print_next_steps(out: Console, entries: Sequence[AuditModeEntry]) -> None:
@@ -276,11 +288,11 @@ def _print_next_steps(out: Console, entries: Sequence[AuditModeEntry]) -> None:
     by_action: defaultdict[str, list[AuditModeEntry]] = defaultdict(list)
     for entry in filter(itemgetter("advice"), entries):
         by_action[_split_advice(entry)[0]].append(entry)
-    for alike in by_action.values():
-        sentences = dict.fromkeys(sentence for entry in alike for sentence in _split_advice(entry))
+    for similar in by_action.values():
+        sentences = dict.fromkeys(sentence for entry in similar for sentence in _split_advice(entry))
         advice = ". ".join(sentences)
         out.print(f"    Next step: {escape_inline(advice[:1].upper() + advice[1:])}.")
-        for line in _merge_commands([entry["command"] for entry in alike if entry["command"]]):
+        for line in _merge_commands([entry["command"] for entry in similar if entry["command"]]):
             out.print(f"      {line}")
 
 
@@ -292,31 +304,40 @@ def _split_advice(entry: AuditModeEntry) -> list[str]:
 def _merge_commands(commands: Sequence[str]) -> list[str]:
     """The commands, each once. `comity audit-mode end` takes many assets, so one command is enough for it."""
     # The API and --json keep the former name, which programs may compare.
-    renamed = [command.replace("comity observe end ", _END, 1) for command in dict.fromkeys(commands)]
-    names = [command.removeprefix(_END) for command in renamed if command.startswith(_END)]
-    return [_END + " ".join(names)] if names and len(names) == len(renamed) else renamed
+    renamed = [
+        command.replace("comity observe end ", _END_COMMAND_PREFIX, 1) for command in dict.fromkeys(commands)
+    ]
+    names = [
+        command.removeprefix(_END_COMMAND_PREFIX)
+        for command in renamed
+        if command.startswith(_END_COMMAND_PREFIX)
+    ]
+    return [_END_COMMAND_PREFIX + " ".join(names)] if names and len(names) == len(renamed) else renamed
 
 
-def _list_run_counts(same: Sequence[AuditModeEntry]) -> list[int]:
-    return [entry["runs"] for entry in same]
+def _list_run_counts(reason_entries: Sequence[AuditModeEntry]) -> list[int]:
+    return [entry["runs"] for entry in reason_entries]
 
 
-def _format_count_range(same: Sequence[AuditModeEntry], noun: str) -> str:
-    least, most = min(_list_run_counts(same)), max(_list_run_counts(same))
+def _format_count_range(reason_entries: Sequence[AuditModeEntry], noun: str) -> str:
+    least, most = min(_list_run_counts(reason_entries)), max(_list_run_counts(reason_entries))
     return format_count(most, noun) if least == most else f"{least} to {most} {noun}s"
 
 
-def _format_run_count(same: Sequence[AuditModeEntry]) -> str:
-    partitions = same[0]["partitions"] if len(same) == 1 else 0
-    return _format_count_range(same, "run") + (
-        f" across {partitions} partitions" if partitions > same[0]["runs"] else ""
+def _format_run_count(reason_entries: Sequence[AuditModeEntry]) -> str:
+    partitions = reason_entries[0]["partitions"] if len(reason_entries) == 1 else 0
+    return _format_count_range(reason_entries, "run") + (
+        f" across {partitions} partitions" if partitions > reason_entries[0]["runs"] else ""
     )
 
 
-def _format_frequency(same: Sequence[AuditModeEntry]) -> str:
-    return f"seen {_format_count_range(same, 'time')}, {_format_period(same)}"
+def _format_frequency(reason_entries: Sequence[AuditModeEntry]) -> str:
+    return f"seen {_format_count_range(reason_entries, 'time')}, {_format_period(reason_entries)}"
 
 
-def _format_period(same: Sequence[AuditModeEntry]) -> str:
-    first, last = min(entry["first"] for entry in same), max(entry["last"] for entry in same)
+def _format_period(reason_entries: Sequence[AuditModeEntry]) -> str:
+    first, last = (
+        min(entry["first"] for entry in reason_entries),
+        max(entry["last"] for entry in reason_entries),
+    )
     return format_time(first) + (f" to {format_time(last)}" if last != first else "")

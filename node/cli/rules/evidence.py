@@ -30,7 +30,7 @@ app = create_command_group(
 )
 
 FILE_BYTES_MAX: Final = 4 * 1_048_576
-STARTS: Final[dict[Hardware, bytes]] = {
+MAGIC_PATTERNS: Final[dict[Hardware, bytes]] = {
     "tpm2": rb"\xffTCG",
     "snp": rb"[\1-\x1f]\0\0\0",
     "snp_vtpm": rb"\s*\{",
@@ -41,8 +41,8 @@ STARTS: Final[dict[Hardware, bytes]] = {
 
 def read_evidence_file(file: Path) -> bytes:
     """Read a file that is binary, or text in UTF-8 or UTF-16. Text in hex or base64 is decoded."""
-    with file.open("rb") as opened:
-        if len(data := opened.read(FILE_BYTES_MAX + 1)) > FILE_BYTES_MAX:
+    with file.open("rb") as stream:
+        if len(data := stream.read(FILE_BYTES_MAX + 1)) > FILE_BYTES_MAX:
             raise ConfigError(
                 f"{file} is larger than {FILE_BYTES_MAX} bytes, which is too large to be evidence or an"
                 " endorsement."
@@ -58,17 +58,17 @@ def read_evidence_file(file: Path) -> bytes:
     return data
 
 
-def _read_evidence(file: Path, others: list[bytes]) -> tuple[Hardware, HardwareEvidence]:
-    from comity.protocol.decision_inputs.evidence import QUOTED_BYTES_MAX, HardwareEvidence
+def _read_evidence(file: Path, supporting_files: list[bytes]) -> tuple[Hardware, HardwareEvidence]:
+    from comity.protocol.decision_inputs.evidence import HARDWARE_EVIDENCE_BYTES_MAX, HardwareEvidence
     from comity.protocol.serialization.encoding import decode
 
     quoted = HardwareEvidence(report=read_evidence_file(file))
     with suppress(DecodeError):
-        quoted = decode(quoted.report, HardwareEvidence, QUOTED_BYTES_MAX)
-    for kind, start in STARTS.items():
+        quoted = decode(quoted.report, HardwareEvidence, HARDWARE_EVIDENCE_BYTES_MAX)
+    for kind, start in MAGIC_PATTERNS.items():
         if re.match(start, quoted.report):
             return kind, _assemble_tpm2_quote(
-                quoted.report, others
+                quoted.report, supporting_files
             ) if kind == "tpm2" and not quoted.key else quoted
     raise ConfigError(
         f"{file} is not recognized as TPM 2.0, AMD SEV-SNP, Azure, Intel TDX, or AWS Nitro evidence in"
@@ -197,20 +197,20 @@ def check(
     if nonce is not None and not re.fullmatch(r"(0x)?([0-9A-Fa-f]{2})+", nonce):
         raise ConfigError(f"--nonce {nonce!r:.80} is not valid hex. Use two hex digits per byte.")
     t = parse_time_option("--at", moment) if moment else int(time.time())
-    others = [read_evidence_file(path) for path in endorsements or ()]
+    supporting_files = [read_evidence_file(path) for path in endorsements or ()]
     roots = {digest: der for path in root or () for digest, der in _read_roots(path).items()}
-    kind, quoted = _read_evidence(file, others)
+    kind, quoted = _read_evidence(file, supporting_files)
     validate_firmware_minimums(kind, firmware or ())
-    _require_endorsements(kind, endorsements or [], others)
+    _require_endorsements(kind, endorsements or [], supporting_files)
     expected = bytes.fromhex(nonce.removeprefix("0x")) if nonce else None
     verdict = verify_evidence(
-        kind, quoted, VerifierContext(t, expected, (*others, *roots.values()), frozenset(roots))
+        kind, quoted, VerifierContext(t, expected, (*supporting_files, *roots.values()), frozenset(roots))
     )
     if verdict.tier:
         verdict.lines += check_firmware_requirements(verdict, firmware or ())
     deciding = verdict.limiting_line if verdict.tier < TIER_MAX else None
-    sound, late = verdict.tier > 0, deciding is not None and deciding.depends_on_time
-    made_at = nitro.read_document_timestamp(quoted.report) if late and kind == "nitro" else None
+    is_valid, is_time_dependent = verdict.tier > 0, deciding is not None and deciding.depends_on_time
+    made_at = nitro.read_document_timestamp(quoted.report) if is_time_dependent and kind == "nitro" else None
     suggested = format_time(min(made_at, 2**37)) if made_at else "TIME"
     result = {
         "kind": kind,
@@ -220,15 +220,15 @@ def check(
             {"check": line.check, "tier": line.tier, "text": line.text, "deciding": line is deciding}
             for line in verdict.lines
         ],
-        "platform": compute_platform_digest(kind, verdict).hex() if sound else "",
-        "firmware": verdict.firmware if sound else "",
-        "boot": {name: value.hex() for name, value in verdict.boot.items() if sound},
-        "hint": f"To verify it as of a different time, add --at {suggested}." if late else "",
+        "platform": compute_platform_digest(kind, verdict).hex() if is_valid else "",
+        "firmware": verdict.firmware if is_valid else "",
+        "boot": {name: value.hex() for name, value in verdict.boot.items() if is_valid},
+        "hint": f"To verify it as of a different time, add --at {suggested}." if is_time_dependent else "",
     }
     print_output(
         result, as_json, lambda out: _print_evidence_checks(out, result, has_nonce=nonce is not None)
     )
-    if not sound:
+    if not is_valid:
         raise typer.Exit(NEGATIVE)
 
 
@@ -256,7 +256,7 @@ def _print_evidence_checks(out: Console, result: Json, *, has_nonce: bool) -> No
         facts = {"platform": result["platform"], "firmware": result["firmware"], **result["boot"]}
         for name in filter(facts.get, facts):
             out.print(f"  {name:11}  {facts[name]}")
-        least = f" --firmware {result['firmware']}" if result["firmware"] else ""
+        firmware_option = f" --firmware {result['firmware']}" if result["firmware"] else ""
         if not has_nonce:
             out.print(
                 "Without --nonce, there is no proof of when the evidence was generated, or that it was"
@@ -272,4 +272,4 @@ def _print_evidence_checks(out: Console, result: Json, *, has_nonce: bool) -> No
             "To use this platform in a coalition, publish reference values for it by passing these options"
             " to `comity reference publish`:"
         )
-        out.print(f"  --type {result['kind']} --platform {result['platform']}{least}")
+        out.print(f"  --type {result['kind']} --platform {result['platform']}{firmware_option}")

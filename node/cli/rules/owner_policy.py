@@ -48,14 +48,14 @@ def publish_owner_policy(
     from comity.node.signing.known_names import load_known_names
     from comity.node.signing.owner_records import lint_owner_rules, sign_owner_policy
 
-    hand = at.load_signing_context()
-    author = hand.load_organization_identity(at.organization_key, hand.read_coalition_id())
-    signed = sign_owner_policy(author, consent, rules)
+    signing = at.load_signing_context()
+    identity = signing.load_organization_identity(at.organization_key, signing.read_coalition_id())
+    signed = sign_owner_policy(identity, consent, rules)
     classes = [text.partition("=")[0] for text in consent]
-    known = load_known_names(hand)
+    known = load_known_names(signing)
     warnings = known.list_data_class_warnings(classes) if known else []
-    warnings += lint_owner_rules(hand, rules)
+    warnings += lint_owner_rules(signing, rules)
     print_warnings(warnings, strict=strict)
-    others = "" if "*" in classes else "; all other classes are live, so each use requires your vote"
-    sentence = f"Owner policy for {author.member}: {', '.join(consent)}{others}."
-    deliver_and_report(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)
+    default_note = "" if "*" in classes else "; all other classes are live, so each use requires your vote"
+    message = f"Owner policy for {identity.member}: {', '.join(consent)}{default_note}."
+    deliver_and_report(signing, signed, out, message, as_json=at.as_json, warnings=warnings)

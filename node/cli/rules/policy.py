@@ -133,7 +133,7 @@ def template(
         )
         return
     from comity.node.coalition.policy_templates import POLICY_TEMPLATE, RULES_TEMPLATE, TAXONOMY_TEMPLATE
-    from comity.node.node_dir.private_files import PUBLIC, translate_os_errors, write_file
+    from comity.node.node_dir.private_files import WORLD_READABLE, translate_os_errors, write_file
 
     with translate_os_errors(folder, "made"):
         folder.mkdir(parents=True, exist_ok=True)
@@ -143,7 +143,7 @@ def template(
         "policy.cedar": RULES_TEMPLATE,
     }
     for name, text in texts.items():
-        write_file(folder / name, text.encode(), mode=PUBLIC, replace=False)
+        write_file(folder / name, text.encode(), mode=WORLD_READABLE, replace=False)
     files = [str(folder / name) for name in texts]
 
     show_lines(
@@ -209,39 +209,52 @@ def lint_policy(
     from comity.node.signing.known_names import load_known_members
 
     members = load_known_members(at.home, card or (), at.coalition) if file.suffix != ".cedar" else None
-    published = read_taxonomy(taxonomy_file) if taxonomy_file is not None else None
-    compared, project, left_open, of_lines = None, None, list["ClassificationGap"](), dict[str, str]()
+    taxonomy = read_taxonomy(taxonomy_file) if taxonomy_file is not None else None
+    dbt_summary, project, policy_gaps, patterns_by_rule = (
+        None,
+        None,
+        list["ClassificationGap"](),
+        dict[str, str](),
+    )
     if file.suffix == ".cedar":
         _reject_project_options(file, dbt, dagster)
-        rules_path, rules, known, names = file, read_rules(file), PolicyNames(), list["FileWarning"]()
-        problems = lint_rules(rules, known)
+        rules_path, rules, policy_names, file_warnings = (
+            file,
+            read_rules(file),
+            PolicyNames(),
+            list["FileWarning"](),
+        )
+        problems = lint_rules(rules, policy_names)
     else:
         source = read_policy(file)
-        rules_path, rules, of_lines = source.rules_path, source.policy.rules, source.lines.patterns
-        known = PolicyNames.from_policy(source.policy, published)
-        names = check_policy_names([file], taxonomy_file, members)
+        rules_path, rules, patterns_by_rule = source.rules_path, source.policy.rules, source.lines.patterns
+        policy_names = PolicyNames.from_policy(source.policy, taxonomy)
+        file_warnings = check_policy_names([file], taxonomy_file, members)
         if dagster is not None:
             differences, project = _compare_with_dagster(source, dagster, _find_project_owner(at, card or ()))
-            names += differences
+            file_warnings += differences
         else:
             assets = fetch_known_assets(at)
-            names += [*find_misspelled_patterns([file], assets), *find_shadowed_exports(source, assets)]
-        left_open += find_policy_classification_gaps(source.policy)
+            file_warnings += [
+                *find_misspelled_patterns([file], assets),
+                *find_shadowed_exports(source, assets),
+            ]
+        policy_gaps += find_policy_classification_gaps(source.policy)
         if dbt is not None:
-            differences, compared, more = _compare_with_dbt(at, file, source.policy, dbt, card or ())
-            names, left_open = names + differences, left_open + more
-        problems = source.lint_rules(published)
-    obligations = _describe_rule_obligations(rules, known, of_lines)
+            differences, dbt_summary, dbt_gaps = _compare_with_dbt(at, file, source.policy, dbt, card or ())
+            file_warnings, policy_gaps = file_warnings + differences, policy_gaps + dbt_gaps
+        problems = source.lint_rules(taxonomy)
+    obligations = _describe_rule_obligations(rules, policy_names, patterns_by_rule)
     errors = [problem for problem in problems if problem.severity == "error"]
     value: dict[str, Any] = {
         "file": str(rules_path),
         "errors": len(errors),
-        "warnings": len(problems) - len(errors) + len(names),
-        "names": names,
+        "warnings": len(problems) - len(errors) + len(file_warnings),
+        "names": file_warnings,
         "members": None if members is None else [member.id for member in members],
-        "dbt": compared,
+        "dbt": dbt_summary,
         "dagster": project,
-        "left_open": left_open,
+        "left_open": policy_gaps,
         "obligations": obligations,
         "problems": [asdict(problem) for problem in problems],
     }
@@ -249,7 +262,7 @@ def lint_policy(
     print_output(
         value, at.as_json, lambda out: _print_lint_result(out, value, has_entries=file.suffix != ".cedar")
     )
-    if errors or (strict and (problems or names)):
+    if errors or (strict and (problems or file_warnings)):
         raise typer.Exit(NEGATIVE)
 
 
@@ -266,8 +279,8 @@ def _print_lint_result(out: Console, value: dict[str, Any], *, has_entries: bool
     print_coalition_warnings(out, value["names"])
     for problem in value["problems"]:
         hint = f" ({problem['hint']})" if problem["hint"] else ""
-        place = f"{value['file']}:{problem['line']}:{problem['column']}"
-        out.print(f"{place}: {problem['severity']}: {problem['message']} [{problem['code']}]{hint}")
+        location = f"{value['file']}:{problem['line']}:{problem['column']}"
+        out.print(f"{location}: {problem['severity']}: {problem['message']} [{problem['code']}]{hint}")
     for row in value["obligations"]:
         assets = f"matching assets in {row['pattern']}" if row["pattern"] else "the assets it matches"
         out.print(f"{row['rule']}, for {assets}: {row['message']}")
@@ -285,33 +298,33 @@ def _print_lint_result(out: Console, value: dict[str, Any], *, has_entries: bool
 
 
 def _describe_rule_obligations(
-    rules: str, names: PolicyNames, of_lines: dict[str, str]
+    rules: str, names: PolicyNames, patterns_by_rule: dict[str, str]
 ) -> list[dict[str, Any]]:
     """The obligations of rules, by the entries that they apply to, and what they count, in words."""
     from comity.attestation.policy.count_lint import list_rule_obligations
 
     rows: list[dict[str, Any]] = [
         {
-            "rule": obliged.written.rule.id,
-            "pattern": obliged.entry[1].pattern if obliged.entry is not None else "",
-            "code": obliged.obligation.code,
-            "parameters": obliged.obligation.parameters,
-            "message": _describe_obligation(obliged),
+            "rule": rule_obligation.parsed_rule.rule.id,
+            "pattern": rule_obligation.entry[1].pattern if rule_obligation.entry is not None else "",
+            "code": rule_obligation.obligation.code,
+            "parameters": rule_obligation.obligation.parameters,
+            "message": _describe_obligation(rule_obligation),
         }
-        for obliged in list_rule_obligations(rules, names)
+        for rule_obligation in list_rule_obligations(rules, names)
     ]
     # The lint cannot see that the rule of a line holds for its own entry alone.
-    return [row for row in rows if of_lines.get(row["rule"]) in (None, row["pattern"])]
+    return [row for row in rows if patterns_by_rule.get(row["rule"]) in (None, row["pattern"])]
 
 
-def _describe_obligation(obliged: RuleObligation) -> str:
+def _describe_obligation(rule_obligation: RuleObligation) -> str:
     """Return what an obligation counts. Rules alone do not name the column that groups the rows: the policy does."""
     from comity.node.messages.coded_reasons import ROWS_BY_MISSING, convert_obligation_to_reason
     from comity.node.messages.reason_text import describe_obligation, format_cause
 
-    obligation = obliged.obligation
+    obligation = rule_obligation.obligation
     if obligation.parameters.keys() - {"distinct"} == {"rows"}:
-        if obliged.entry is not None:
+        if rule_obligation.entry is not None:
             return f"refuses every write, because {format_cause(ROWS_BY_MISSING, {})}"
         obligation = Obligation(obligation.code, {**obligation.parameters, "column": "`rows_by`"})
     return describe_obligation(convert_obligation_to_reason(obligation))
@@ -321,9 +334,9 @@ def _find_project_owner(at: CommonOptions, cards: Sequence[Path]) -> str | None:
     """Return the organization that owns the project: that of the node directory, or else of the first card."""
     from comity.node.coalition.cards import read_card
 
-    hand = at.load_signing_context()
-    if hand.home.config.exists():
-        return hand.read_config().member
+    signing = at.load_signing_context()
+    if signing.home.config.exists():
+        return signing.read_config().member
     return read_card(cards[0]).member if cards else None
 
 
@@ -367,9 +380,9 @@ def _compare_with_dbt(
 
     member = _find_project_owner(at, cards)
     tables = read_dbt_project(project)
-    differences, others = compare_with_dbt(file, policy, tables, member)
-    compared = {"tables": len(tables), "member": member or "", "other_patterns": others}
-    return differences, compared, list(find_dbt_classification_gaps(policy, tables, member))
+    differences, unmatched_patterns = compare_with_dbt(file, policy, tables, member)
+    dbt_summary = {"tables": len(tables), "member": member or "", "other_patterns": unmatched_patterns}
+    return differences, dbt_summary, list(find_dbt_classification_gaps(policy, tables, member))
 
 
 @register_command(
@@ -407,29 +420,29 @@ def try_policy(
     from comity.node.coalition.governance_files import read_draft_policies
     from comity.node.signing.context import now
 
-    hand = at.load_signing_context()
-    client, draft = hand.create_reader_client(), read_draft_policies(files, taxonomy_file)
+    signing = at.load_signing_context()
+    client, draft = signing.create_reader_client(), read_draft_policies(files, taxonomy_file)
     since = 0 if days is None else now() - days * DAY_S
-    judged, before = 0, ""
-    others: list[ChangedDecision] = []
-    unjudged: list[UnevaluatedDecision] = []
+    evaluated_count, cursor = 0, ""
+    changed_decisions: list[ChangedDecision] = []
+    not_evaluated: list[UnevaluatedDecision] = []
     with show_progress("re-evaluating past decisions", as_json=at.as_json) as progress:
         while True:
-            page = client.reevaluate_decisions(DecisionTrialRequest(draft, since, before))
-            judged, before = judged + page.judged, page.next
-            others += page.others
-            unjudged += page.unjudged
-            progress.update(f"re-evaluating past decisions: {judged + len(unjudged)}")
-            if not before:
+            page = client.reevaluate_decisions(DecisionTrialRequest(draft, since, cursor))
+            evaluated_count, cursor = evaluated_count + page.judged, page.next
+            changed_decisions += page.others
+            not_evaluated += page.unjudged
+            progress.update(f"re-evaluating past decisions: {evaluated_count + len(not_evaluated)}")
+            if not cursor:
                 break
-    value = group_test_results(judged, others, unjudged)
-    print_output(value, at.as_json, lambda out: print_test_results(out, value, hand.read_config().member))
-    if others or (unjudged and not judged):
+    value = group_test_results(evaluated_count, changed_decisions, not_evaluated)
+    print_output(value, at.as_json, lambda out: print_test_results(out, value, signing.read_config().member))
+    if changed_decisions or (not_evaluated and not evaluated_count):
         raise typer.Exit(NEGATIVE)
 
 
 def _print_comparison_summary(
-    out: Console, members: Sequence[str] | None, compared: dict[str, Any] | None
+    out: Console, members: Sequence[str] | None, dbt_summary: dict[str, Any] | None
 ) -> None:
     if members is not None:
         out.print(f"Checked the policy's patterns against the assets of these members: {', '.join(members)}.")
@@ -440,18 +453,18 @@ def _print_comparison_summary(
         out.print(
             "To check them, pass the members' cards (--card FILE) or a member's node directory (--home DIR)."
         )
-    if compared is None:
+    if dbt_summary is None:
         return
-    whose = (
-        f"assets that belong to {compared['member']}"
-        if compared["member"]
+    ownership = (
+        f"assets that belong to {dbt_summary['member']}"
+        if dbt_summary["member"]
         else "assets that could belong to any member"
     )
     out.print(
-        f"Compared {format_count(compared['tables'], 'table')} from the dbt project, treated as {whose}."
+        f"Compared {format_count(dbt_summary['tables'], 'table')} from the dbt project, treated as {ownership}."
     )
-    if others := compared["other_patterns"]:
-        listed = format_truncated_list(others)
+    if unmatched_patterns := dbt_summary["other_patterns"]:
+        listed = format_truncated_list(unmatched_patterns)
         out.print(
             f"These patterns match nothing in the dbt project: {listed}. They either refer to other assets"
             " or are stale."
@@ -602,37 +615,37 @@ def _write_draft(
     from comity.node.signing.known_names import load_known_members
 
     require_unused_path(out, force=force)
-    hand = at.load_signing_context()
-    sources, held = read_policies(files), hand.read_coalition_file()
+    signing = at.load_signing_context()
+    sources, current = read_policies(files), signing.read_coalition_file()
     classes = read_taxonomy(taxonomy_file) if taxonomy_file is not None else None
-    author = hand.load_organization_identity(at.organization_key, held.coalition)
-    file = draft_next_epoch(held, author, now(), taxonomy=classes, policies=sources)
+    identity = signing.load_organization_identity(at.organization_key, current.coalition)
+    file = draft_next_epoch(current, identity, now(), taxonomy=classes, policies=sources)
     changes = list_draft_changes(file)
-    before, number = held.epochs[-1], len(held.epochs)
+    previous_epoch, number = current.epochs[-1], len(current.epochs)
     if not changes:
-        same = f"these policies are already active in epoch {number - 1}"
-        raise ConfigError(f"No draft was written, because {same}.")
+        reason = f"these policies are already active in epoch {number - 1}"
+        raise ConfigError(f"No draft was written, because {reason}.")
     assets = fetch_known_assets(at)
     warnings = [
         *check_policy_names(
-            files, taxonomy_file, load_known_members(hand.home.path, card or (), at.coalition)
+            files, taxonomy_file, load_known_members(signing.home.path, card or (), at.coalition)
         ),
         *find_misspelled_patterns(files, assets),
         *(shadowed for source in sources for shadowed in find_shadowed_exports(source, assets)),
-        *describe_newly_shared_assets(hand, file),
-        *lint_policies(sources, classes or get_epoch_taxonomy(held, before), file.draft),
+        *describe_newly_shared_assets(signing, file),
+        *lint_policies(sources, classes or get_epoch_taxonomy(current, previous_epoch), file.draft),
     ]
-    drafted, file = file, sign_draft(file, author, read_card(hand.home.card), now())
-    warnings += record_new_draft(hand.home, author.member, drafted, out)
-    standing = summarize_coalition_status(file)
+    drafted, file = file, sign_draft(file, identity, read_card(signing.home.card), now())
+    warnings += record_new_draft(signing.home, identity.member, drafted, out)
+    status = summarize_coalition_status(file)
     value: dict[str, Any] = {
         "file": str(out),
         "epoch": number,
         "policies": [source.name for source in sources],
-        "complete": standing["complete"],
+        "complete": status["complete"],
         "changes": changes,
         "warnings": warnings,
-        "outdated": find_outdated_assets(hand, read_draft_policies(files, taxonomy_file)),
+        "outdated": find_outdated_assets(signing, read_draft_policies(files, taxonomy_file)),
     }
     write_coalition_file(out, file, replace=force)
 
@@ -644,8 +657,10 @@ def _write_draft(
         ]
         print_coalition_warnings(console, rows)
         print_draft_changes(console, changes, number - 1)
-        print_outdated_assets(console, value["outdated"], number, has_partners=len(held.current_members) > 1)
+        print_outdated_assets(
+            console, value["outdated"], number, has_partners=len(current.current_members) > 1
+        )
         console.print(f"Wrote a draft of epoch {number} to {out}. Policies: {', '.join(value['policies'])}.")
-        print_next_steps(console, hand, standing | {"file": str(out)})
+        print_next_steps(console, signing, status | {"file": str(out)})
 
     print_output(value, at.as_json, print_result)

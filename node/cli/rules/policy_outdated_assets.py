@@ -23,26 +23,28 @@ def fetch_known_assets(at: CommonOptions) -> set[str]:
 
     try:
         client = at.load_signing_context().create_reader_client()
-        asked = client.get_list_page("intents", ListFilter(limit=LIMIT_MAX)).rows
-        seen = client.get_audit_mode_report()
+        intents = client.get_list_page("intents", ListFilter(limit=LIMIT_MAX)).rows
+        audit_mode_report = client.get_audit_mode_report()
     except (NodeError, ConfigError):
         return set()
     return {
-        *(output["asset"] for row in asked for output in row["assets"]),
-        *(observation["asset"] for observation in seen["observations"]),
-        *seen["ungoverned"],
+        *(output["asset"] for row in intents for output in row["assets"]),
+        *(observation["asset"] for observation in audit_mode_report["observations"]),
+        *audit_mode_report["ungoverned"],
     }
 
 
-def find_outdated_assets(hand: SigningContext, draft: DraftPolicies) -> list[dict[str, Any]] | None:
+def find_outdated_assets(signing: SigningContext, draft: DraftPolicies) -> list[dict[str, Any]] | None:
     """Return this organization's assets that a draft does not allow as they are; None if no node tells it."""
     from comity.node.client import NodeError
     from comity.node.client.governance_schemas import DecisionTrialRequest
 
     # No decision is that new, so none is judged again.
-    form = DecisionTrialRequest(draft, since=INT_MAX)
+    request = DecisionTrialRequest(draft, since=INT_MAX)
     try:
-        return [asdict(asset) for asset in hand.create_reader_client().reevaluate_decisions(form).outdated]
+        return [
+            asdict(asset) for asset in signing.create_reader_client().reevaluate_decisions(request).outdated
+        ]
     except (NodeError, ConfigError):
         return None
 
@@ -57,7 +59,7 @@ def print_outdated_assets(
 ) -> None:
     """Print what to do about assets that exist when the next epoch is in force."""
     withholding = "the new rules withhold or change" if in_force else "this draft withholds"
-    when = "" if in_force else f" once epoch {epoch} is active"
+    timing = "" if in_force else f" once epoch {epoch} is active"
     if outdated is None:
         out.print(
             f"The node is not responding, so existing assets were not checked for columns that {withholding}."
@@ -71,12 +73,12 @@ def print_outdated_assets(
                 if has_partners
                 else ""
             )
-            out.print(f"  Rematerialize the asset{when}.{copies}")
+            out.print(f"  Rematerialize the asset{timing}.{copies}")
         if asset["members"]:
             out.print(
                 f"{asset['asset']} was copied to {', '.join(asset['members'])}, which this draft does not"
                 " allow."
             )
-            out.print(f"  Remove the copy{when}.")
+            out.print(f"  Remove the copy{timing}.")
     if outdated:
         out.print("Afterward, run `comity node doctor` to list any remaining tasks.")

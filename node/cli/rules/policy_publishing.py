@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from comity.node.cli.membership.coalition_output import print_coalition_warnings, print_draft_changes
-from comity.node.cli.membership.coalition_proposals import DAYS, submit_draft
+from comity.node.cli.membership.coalition_proposals import DEFAULT_PROPOSAL_DAYS, submit_draft
 from comity.node.cli.membership.draft_consequences import describe_newly_shared_assets
 from comity.node.cli.rules.policy_outdated_assets import (
     fetch_known_assets,
@@ -57,7 +57,7 @@ from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
-FORESEEN_MAX: Final = 20
+FORECAST_ASSETS_MAX: Final = 20
 """Assets of one entry whose next permit is foreseen."""
 
 
@@ -77,41 +77,47 @@ class ProtectionChange:
 
 
 def publish_project_policy(
-    at: SigningOptions, named: Sequence[Path], taxonomy_file: Path | None, *, yes: bool
+    at: SigningOptions, policy_paths: Sequence[Path], taxonomy_file: Path | None, *, yes: bool
 ) -> None:
     at = with_default_coalition(at)
-    hand = at.load_signing_context()
-    held = hand.read_coalition_file()
-    files, doubts = (named, list[str]()) if named else find_project_policy_files(hand, held)
-    if not (named or taxonomy_file or doubts) and files[0].with_name(TAXONOMY_FILE).exists():
+    signing = at.load_signing_context()
+    current = signing.read_coalition_file()
+    files, concerns = (
+        (policy_paths, list[str]()) if policy_paths else find_project_policy_files(signing, current)
+    )
+    if not (policy_paths or taxonomy_file or concerns) and files[0].with_name(TAXONOMY_FILE).exists():
         taxonomy_file = files[0].with_name(TAXONOMY_FILE)
     with show_progress("checking the rules", as_json=at.as_json):
-        sources, before = read_policies(files), get_epoch_policies(held, held.epochs[-1])
+        sources, before = read_policies(files), get_epoch_policies(current, current.epochs[-1])
         classes = read_taxonomy(taxonomy_file) if taxonomy_file else None
         replaced = {source.name for source in sources}
-        staying = [NamedPolicy(name, policy) for name, policy in before.items() if name not in replaced]
-        policies, assets = [*sources, *staying], fetch_known_assets(at)
-        form, effects = encode_draft_policies(policies, classes), list[ProtectionChange]()
+        unchanged_policies = [
+            NamedPolicy(name, policy) for name, policy in before.items() if name not in replaced
+        ]
+        policies, assets = [*sources, *unchanged_policies], fetch_known_assets(at)
+        draft_spec, effects = encode_draft_policies(policies, classes), list[ProtectionChange]()
         for source in sources:
             require_known_classes(
                 source, [other.policy for other in policies if other is not source], before.values()
             )
-            doubts += check_entry_settings(
-                source, cache(partial(_predict_permits, hand, form, source.policy, assets))
+            concerns += check_entry_settings(
+                source, cache(partial(_predict_permits, signing, draft_spec, source.policy, assets))
             )
-            effects += _iter_protection_changes(before.get(source.name), source, assets, held.current_members)
+            effects += _iter_protection_changes(
+                before.get(source.name), source, assets, current.current_members
+            )
             if source.name in before:
-                doubts += (
+                concerns += (
                     f"The rule {rule} may permit steps or columns that {source.name} currently refuses"
                     for rule in PolicyComparison(
                         before[source.name], source.policy
                     ).find_widened_permit_rules()
                 )
-        author = hand.load_organization_identity(at.organization_key, held.coalition)
-        draft = draft_next_epoch(held, author, now(), taxonomy=classes, policies=policies)
-    changes, epoch = list_draft_changes(draft), len(held.epochs)
+        identity = signing.load_organization_identity(at.organization_key, current.coalition)
+        draft = draft_next_epoch(current, identity, now(), taxonomy=classes, policies=policies)
+    changes, epoch = list_draft_changes(draft), len(current.epochs)
     value: dict[str, Any] = {
-        "coalition": held.name,
+        "coalition": current.name,
         "policies": [policy.name for policy in policies],
         "changes": changes,
         "assets": list(map(asdict, effects)),
@@ -126,33 +132,35 @@ def publish_project_policy(
             print_coalition_warnings(Console(), value["warnings"])
         show_lines(value, at.as_json, "These rules are already active.")
         return
-    doubts += describe_newly_shared_assets(hand, draft)
-    doubts += (change.describe_loss() for change in effects if change.lost)
+    concerns += describe_newly_shared_assets(signing, draft)
+    concerns += (change.describe_loss() for change in effects if change.lost)
     members, taxonomy = (
-        load_known_members(hand.home.path, (), at.coalition),
-        get_epoch_taxonomy(held, held.epochs[-1]),
+        load_known_members(signing.home.path, (), at.coalition),
+        get_epoch_taxonomy(current, current.epochs[-1]),
     )
     value["warnings"] += [
         *check_policy_names(files, taxonomy_file, members, taxonomy),
         *find_misspelled_patterns(files, assets),
         *lint_policies(sources, classes or taxonomy, draft.draft),
     ]
-    value |= {"epoch": epoch, "outdated": find_outdated_assets(hand, form)}
+    value |= {"epoch": epoch, "outdated": find_outdated_assets(signing, draft_spec)}
     if not at.as_json:
-        _print_policy_changes(Console(), value, effects, [policy.name for policy in staying])
-    _confirm_despite_warnings(at, doubts, yes=yes)
-    value |= _activate_or_propose(hand, draft, sign_draft(draft, author, read_card(hand.home.card), now()))
+        _print_policy_changes(Console(), value, effects, [policy.name for policy in unchanged_policies])
+    _confirm_despite_warnings(at, concerns, yes=yes)
+    value |= _activate_or_propose(
+        signing, draft, sign_draft(draft, identity, read_card(signing.home.card), now())
+    )
     print_output(
         value,
         at.as_json,
-        lambda out: _print_publish_result(out, value, has_partners=len(held.current_members) > 1),
+        lambda out: _print_publish_result(out, value, has_partners=len(current.current_members) > 1),
     )
 
 
-def _list_single_member_coalitions(hand: SigningContext) -> list[str]:
+def _list_single_member_coalitions(signing: SigningContext) -> list[str]:
     return [
-        member.belonging.coalition
-        for member in list_active_memberships(hand.home)
+        member.summary.coalition
+        for member in list_active_memberships(signing.home)
         if len(member.file.current_members) == 1
     ]
 
@@ -171,48 +179,66 @@ def with_default_coalition(at: SigningOptions) -> SigningOptions:
     return replace(at, coalition=own[0])
 
 
-def find_project_policy_files(hand: SigningContext, held: CoalitionFile) -> tuple[list[Path], list[str]]:
+def find_project_policy_files(
+    signing: SigningContext, current: CoalitionFile
+) -> tuple[list[Path], list[str]]:
     """The project's policy for a coalition, and a doubt if partners would get the organization's own rules."""
     folder = Path(os.path.relpath(find_local_node_for_code(Path()).rules_dir))
     # A partner may have chosen the coalition's name, so it is no part of a path.
-    if of_coalition := [path for path in folder.glob(f"*/{POLICY_FILE}") if path.parent.name == held.name]:
-        return of_coalition, []
+    if coalition_files := [
+        path for path in folder.glob(f"*/{POLICY_FILE}") if path.parent.name == current.name
+    ]:
+        return coalition_files, []
     path = folder / POLICY_FILE
     if not path.is_file():
         raise ConfigError(
             f"{path} was not found. Run the command from your project directory, or specify a file with"
             " --policy."
         )
-    if len(held.current_members) > 1 and _list_single_member_coalitions(hand):
-        cure = (
+    if len(current.current_members) > 1 and _list_single_member_coalitions(signing):
+        remedy = (
             "Get this coalition's policy from its author, and either save it as"
-            f" {folder}/{held.name}/{POLICY_FILE} or pass it with --policy"
+            f" {folder}/{current.name}/{POLICY_FILE} or pass it with --policy"
         )
         return [path], [
-            (f"Your partners would receive {path}, which may be your organization's internal policy. {cure}")
+            (
+                f"Your partners would receive {path}, which may be your organization's internal policy. {remedy}"
+            )
         ]
     return [path], []
 
 
 def _predict_permits(
-    hand: SigningContext, draft: DraftPolicies, policy: Policy, assets: Collection[str], entry: AssetRule
+    signing: SigningContext, draft: DraftPolicies, policy: Policy, assets: Collection[str], entry: AssetRule
 ) -> list[AssetForecast]:
     """The own assets of an entry that have a version, each judged with the inputs of that version."""
-    own, forecasts = f"{hand.read_config().member}/", list[AssetForecast]()
-    names = sorted(asset for asset in assets if asset.startswith(own) and policy.find_entry(asset) == entry)
-    for asset in names[:FORESEEN_MAX]:
+    own_prefix, forecasts = f"{signing.read_config().member}/", list[AssetForecast]()
+    names = sorted(
+        asset for asset in assets if asset.startswith(own_prefix) and policy.find_entry(asset) == entry
+    )
+    for asset in names[:FORECAST_ASSETS_MAX]:
         with suppress(NodeError):
-            if versions := fetch_latest_lineage(hand.create_reader_client(), asset):
-                answer = hand.create_reader_client().explain_with_draft(
-                    draft, rebuild_step_request(asset.removeprefix(own), versions)
+            if versions := fetch_latest_lineage(signing.create_reader_client(), asset):
+                response = signing.create_reader_client().explain_with_draft(
+                    draft, rebuild_step_request(asset.removeprefix(own_prefix), versions)
                 )
                 newest = versions[0]
-                read = [newest, *(other for other in versions if other["actuation"] in newest["inputs"])]
-                columns = [unescape_column_name(name) for version in read for name in version["columns"]]
-                permits = [*answer.outputs, *(permitted for lifted in answer.lifted for permitted in lifted)]
-                written = [unescape_column_name(name) for name in newest["columns"]]
+                version_and_inputs = [
+                    newest,
+                    *(other for other in versions if other["actuation"] in newest["inputs"]),
+                ]
+                columns = [
+                    unescape_column_name(name)
+                    for version in version_and_inputs
+                    for name in version["columns"]
+                ]
+                permits = [
+                    *response.outputs,
+                    *(permitted for unblocked_outputs in response.lifted for permitted in unblocked_outputs),
+                ]
+                output_columns = [unescape_column_name(name) for name in newest["columns"]]
                 if permits:
-                    forecasts.append(AssetForecast(asset, columns, permits[0], written))
+                    forecasts.append(AssetForecast(asset, columns, permits[0], output_columns))
     return forecasts
 
 
@@ -231,45 +257,53 @@ def _iter_protection_changes(
             if asset not in assets
         ]
         examples.setdefault(pattern, unknown)
-    for name, alike in examples.items():
+    for name, example_assets in examples.items():
         gained, lost = (
-            list(dict.fromkeys(phrase for asset in alike for phrase in compare(asset)))
+            list(dict.fromkeys(phrase for asset in example_assets for phrase in compare(asset)))
             for compare in (comparison.list_added_or_changed_protections, comparison.list_lost_protections)
         )
         if gained or lost:
             yield ProtectionChange(name, gained, lost)
 
 
-def _confirm_despite_warnings(at: SigningOptions, doubts: Sequence[str], *, yes: bool) -> None:
-    if not doubts:
+def _confirm_despite_warnings(at: SigningOptions, concerns: Sequence[str], *, yes: bool) -> None:
+    if not concerns:
         return
     if not yes and not at.is_interactive:
-        sentences = (doubt if doubt.endswith(("?", ".")) else f"{doubt}." for doubt in doubts[:FORESEEN_MAX])
-        raise ConfigError(f"Nothing was published. {' '.join(sentences)} To publish anyway, add --yes.")
+        messages = (
+            concern if concern.endswith(("?", ".")) else f"{concern}."
+            for concern in concerns[:FORECAST_ASSETS_MAX]
+        )
+        raise ConfigError(f"Nothing was published. {' '.join(messages)} To publish anyway, add --yes.")
     if not at.as_json:
-        Console().print(*doubts)
+        Console().print(*concerns)
     if not yes:
         require_confirmation("Publish anyway?")
 
 
-def _activate_or_propose(hand: SigningContext, draft: CoalitionFile, signed: CoalitionFile) -> dict[str, Any]:
+def _activate_or_propose(
+    signing: SigningContext, draft: CoalitionFile, signed: CoalitionFile
+) -> dict[str, Any]:
     with TemporaryDirectory() as folder:
         path = Path(folder, "next.toml")
         if signed.draft is not None:
             # A draft that was signed and never sent would stand in the way of the next.
-            hand.create_operator_client().get_status()
-            record_new_draft(hand.home, hand.read_config().member, draft, path)
-            proposal = submit_draft(hand, signed, until=now() + DAYS * DAY_S)
+            signing.create_operator_client().get_status()
+            record_new_draft(signing.home, signing.read_config().member, draft, path)
+            proposal = submit_draft(signing, signed, until=now() + DEFAULT_PROPOSAL_DAYS * DAY_S)
             return {"in_force": False, "missing": proposal["missing"], "draft": proposal["draft"]}
-        record_new_draft(hand.home, hand.read_config().member, draft, path)
+        record_new_draft(signing.home, signing.read_config().member, draft, path)
         write_coalition_file(path, signed)
-        if problem := join_coalition(hand, path, None).problem:
+        if problem := join_coalition(signing, path, None).problem:
             raise ConfigError(f"The running node did not load the new rules and must be restarted: {problem}")
     return {}
 
 
 def _print_policy_changes(
-    out: Console, value: dict[str, Any], effects: Sequence[ProtectionChange], staying: Sequence[str]
+    out: Console,
+    value: dict[str, Any],
+    effects: Sequence[ProtectionChange],
+    unchanged_policies: Sequence[str],
 ) -> None:
     print_coalition_warnings(out, value["warnings"])
     # The lines on assets say what changed entries and rules mean.
@@ -282,8 +316,8 @@ def _print_policy_changes(
             *(f"  added: {text}" for text in change.gained),
             *(f"  will no longer {text}" for text in change.lost),
         )
-    if staying:
-        out.print(f"These policies are unchanged: {', '.join(staying)}.")
+    if unchanged_policies:
+        out.print(f"These policies are unchanged: {', '.join(unchanged_policies)}.")
 
 
 def _is_covered_by_asset_summary(change: dict[str, Any]) -> bool:

@@ -29,7 +29,7 @@ from comity.node.client.column_schemas import ColumnShape
 from comity.node.client.export_schemas import (
     ALL_WITHHELD_FIX,
     OUTGOING,
-    REVIEW,
+    REVIEW_COMMAND,
     ExportColumn,
     ExportsResponse,
     ExportState,
@@ -61,11 +61,19 @@ from comity.protocol.serialization.name_escaping import AssetName, unescape_asse
 
 UNDECIDED: Final = "undecided"
 _DECISIONS: Final = ("keep", "withhold", "mask", "keep_personal", "plain")
-_DECIDING: Final = ("withhold", "drop", "mask", "pseudonymize", "generalize", "keep_personal", "plain")
+_PERSONAL_COLUMN_SETTINGS: Final = (
+    "withhold",
+    "drop",
+    "mask",
+    "pseudonymize",
+    "generalize",
+    "keep_personal",
+    "plain",
+)
 """The lines that decide on a column even if it is personal."""
-_LINES_BY_STATE: Final = {"kept": "plain", "kept_personal": "keep_personal"}
-_UNRUN: Final = "run the export once so that its values can be inspected"
-_QUESTION: Final = (
+_SETTINGS_BY_STATE: Final = {"kept": "plain", "kept_personal": "keep_personal"}
+_NOT_RUN_REASON: Final = "run the export once so that its values can be inspected"
+_ACTION_PROMPT: Final = (
     f"Press Enter to accept, type an action ({', '.join(_DECISIONS)}) followed by column names, or type skip"
 )
 
@@ -89,7 +97,7 @@ class _ExportReview:
     export: ExportState
     columns: list[_UndecidedColumn]
     lacks_entry: bool
-    lacks_list: bool
+    lacks_allowlist: bool
     is_fully_withheld: bool = False
 
     @property
@@ -98,26 +106,26 @@ class _ExportReview:
 
     @property
     def is_undecided(self) -> bool:
-        return bool(self.columns) or self.lacks_entry or self.lacks_list
+        return bool(self.columns) or self.lacks_entry or self.lacks_allowlist
 
 
-def review_project_policy(at: SigningOptions, named: Path | None, *, check: bool, yes: bool) -> None:
-    is_for_all, at = not at.coalition, with_default_coalition(at)
-    hand = at.load_signing_context()
-    held = hand.read_coalition_file()
-    path = named or _get_policy_path(hand, held)
-    has_partners = len(held.current_members) > 1
-    updated = regenerate_policy_files(path, held) if has_partners and not named else {}
-    source, exports = read_policy(path, updated or None), hand.create_reader_client().list_exports()
+def review_project_policy(at: SigningOptions, policy_path: Path | None, *, check: bool, yes: bool) -> None:
+    checks_all_coalitions, at = not at.coalition, with_default_coalition(at)
+    signing = at.load_signing_context()
+    current = signing.read_coalition_file()
+    path = policy_path or _get_policy_path(signing, current)
+    has_partners = len(current.current_members) > 1
+    updated = regenerate_policy_files(path, current) if has_partners and not policy_path else {}
+    source, exports = read_policy(path, updated or None), signing.create_reader_client().list_exports()
     policy = PolicyEditor(source.lines.document)
     exports = _drop_assets_with_entries(exports, policy)
-    reviews, elsewhere = (
+    reviews, other_coalitions = (
         [_build_export_review(export, policy) for export in exports.exports],
-        _fetch_other_coalition_exports(hand, held),
+        _fetch_other_coalition_exports(signing, current),
     )
-    for coalition, export in elsewhere:
+    for coalition, export in other_coalitions:
         # The decisions of one group of partners are no proposal for another.
-        if 1 in (len(coalition.current_members), len(held.current_members)):
+        if 1 in (len(coalition.current_members), len(current.current_members)):
             _suggest_from_other_coalition(reviews, export, coalition.name)
     out = Console()
     if not at.as_json:
@@ -128,10 +136,10 @@ def review_project_policy(at: SigningOptions, named: Path | None, *, check: bool
             at,
             reviews,
             exports,
-            _group_undecided_by_coalition(elsewhere),
+            _group_undecided_by_coalition(other_coalitions),
             shadowed,
             check=check,
-            is_for_all=is_for_all,
+            checks_all_coalitions=checks_all_coalitions,
         )
         return
     for review in reviews:
@@ -139,8 +147,8 @@ def review_project_policy(at: SigningOptions, named: Path | None, *, check: bool
     if not yes:
         _prompt_for_classes(out, exports, policy)
         exports = _drop_assets_with_entries(exports, policy)
-    closing = "Make the policy closed, so that an export without a `keep` allowlist stores nothing?"
-    if not source.policy.closed and (yes or typer.confirm(closing, default=True)):
+    close_prompt = "Make the policy closed, so that an export without a `keep` allowlist stores nothing?"
+    if not source.policy.closed and (yes or typer.confirm(close_prompt, default=True)):
         policy.close_data_class(OUTGOING)
     if not at.as_json:
         _print_review_summary(
@@ -150,14 +158,15 @@ def review_project_policy(at: SigningOptions, named: Path | None, *, check: bool
         write_missing_policy_files(path.parent, {file.name: text for file, text in updated.items()})
     _write_policy_file(path, policy.document.text, "" if updated else source.lines.document.text)
     if updated and not at.as_json:
-        out.print(f"{path} now contains the active rules for {held.name}, plus your decisions.")
+        out.print(f"{path} now contains the active rules for {current.name}, plus your decisions.")
     # The answers cover only the lines of this review. Other edits of the file get the usual question.
-    was_in_force = any(
-        compiles_to_policy(source, other) for other in get_epoch_policies(held, held.epochs[-1]).values()
+    was_active = any(
+        compiles_to_policy(source, other)
+        for other in get_epoch_policies(current, current.epochs[-1]).values()
     )
-    publish_project_policy(at, [path], None, yes=yes or was_in_force)
+    publish_project_policy(at, [path], None, yes=yes or was_active)
     if not at.as_json:
-        _print_other_coalition_reminders(out, _group_undecided_by_coalition(elsewhere))
+        _print_other_coalition_reminders(out, _group_undecided_by_coalition(other_coalitions))
 
 
 def _drop_assets_with_entries(exports: ExportsResponse, policy: PolicyEditor) -> ExportsResponse:
@@ -191,32 +200,32 @@ def _prompt_for_classes(out: Console, exports: ExportsResponse, policy: PolicyEd
             out.print(f"To allowlist its columns, run the asset once and then run: {exports.review}")
 
 
-def _get_policy_path(hand: SigningContext, held: CoalitionFile) -> Path:
+def _get_policy_path(signing: SigningContext, current: CoalitionFile) -> Path:
     """The project's file for a coalition. That of a coalition with partners may be missing."""
     rules = Path(os.path.relpath(find_local_node_for_code(Path()).rules_dir))
-    may_be_missing = len(held.current_members) > 1 and is_safe_folder_name(held.name)
+    may_be_missing = len(current.current_members) > 1 and is_safe_folder_name(current.name)
     if may_be_missing and not (rules / POLICY_FILE).is_file():
-        return rules / held.name / POLICY_FILE
-    (path, *_), doubts = find_project_policy_files(hand, held)
-    if not doubts:
+        return rules / current.name / POLICY_FILE
+    (path, *_), concerns = find_project_policy_files(signing, current)
+    if not concerns:
         return path
     if may_be_missing:
-        return rules / held.name / POLICY_FILE
-    raise ConfigError(doubts[0])
+        return rules / current.name / POLICY_FILE
+    raise ConfigError(concerns[0])
 
 
 def _fetch_other_coalition_exports(
-    hand: SigningContext, held: CoalitionFile
+    signing: SigningContext, current: CoalitionFile
 ) -> list[tuple[CoalitionFile, ExportState]]:
     """The exports in the node's other coalitions. A column leaves only if all coalitions let it."""
     exports: list[tuple[CoalitionFile, ExportState]] = []
-    for other in (membership.file for membership in list_active_memberships(hand.home)):
-        if other.coalition == held.coalition:
+    for other in (membership.file for membership in list_active_memberships(signing.home)):
+        if other.coalition == current.coalition:
             continue
         with suppress(NodeError):
             exports += (
                 (other, export)
-                for export in hand.with_coalition(other.coalition)
+                for export in signing.with_coalition(other.coalition)
                 .create_reader_client()
                 .list_exports()
                 .exports
@@ -224,11 +233,17 @@ def _fetch_other_coalition_exports(
     return exports
 
 
-def _suggest_from_other_coalition(reviews: list[_ExportReview], decided: ExportState, coalition: str) -> None:
+def _suggest_from_other_coalition(
+    reviews: list[_ExportReview], other_export: ExportState, coalition: str
+) -> None:
     """Propose what another coalition keeps or withholds. Only a person lets a personal column leave."""
-    states = {column.name: column.state for column in decided.columns} if decided.kind == "listed" else {}
-    same = (review for review in reviews if review.export.asset == decided.asset)
-    for column in (column for review in same for column in review.columns):
+    states = (
+        {column.name: column.state for column in other_export.columns}
+        if other_export.kind == "listed"
+        else {}
+    )
+    matching_reviews = (review for review in reviews if review.export.asset == other_export.asset)
+    for column in (column for review in matching_reviews for column in review.columns):
         state = states.get(column.name, UNDECIDED)
         if state == UNDECIDED:
             continue
@@ -244,7 +259,7 @@ def _suggest_from_other_coalition(reviews: list[_ExportReview], decided: ExportS
         else:
             column.decision, column.reason = (
                 "withhold",
-                f"to match {coalition}, type: {_LINES_BY_STATE[state]} {quote_for_shell(column.name)}",
+                f"to match {coalition}, type: {_SETTINGS_BY_STATE[state]} {quote_for_shell(column.name)}",
             )
 
 
@@ -263,10 +278,12 @@ def _print_unpublished_decisions(out: Console, reviews: list[_ExportReview], *, 
     out.print("  To publish them, run: comity policy publish")
 
 
-def _group_undecided_by_coalition(elsewhere: list[tuple[CoalitionFile, ExportState]]) -> dict[str, list[str]]:
+def _group_undecided_by_coalition(
+    other_coalitions: list[tuple[CoalitionFile, ExportState]],
+) -> dict[str, list[str]]:
     """By the name of another coalition: its closed exports with columns that its rules in force do not decide on."""
     undecided = defaultdict[str, list[str]](list)
-    for coalition, export in elsewhere:
+    for coalition, export in other_coalitions:
         if export.is_undecided and export.kind != "open":
             undecided[coalition.name].append(AssetName.from_id(export.asset).unescaped_path)
     return undecided
@@ -274,7 +291,7 @@ def _group_undecided_by_coalition(elsewhere: list[tuple[CoalitionFile, ExportSta
 
 def _print_other_coalition_reminders(out: Console, undecided: dict[str, list[str]]) -> None:
     for name, assets in undecided.items():
-        review = f"{REVIEW} --coalition {quote_for_shell(name)}"
+        review = f"{REVIEW_COMMAND} --coalition {quote_for_shell(name)}"
         out.print(
             f"The policy for {name} has undecided columns in {format_truncated_list(assets)}. To review them, run:",
             f"  {review}",
@@ -284,14 +301,16 @@ def _print_other_coalition_reminders(out: Console, undecided: dict[str, list[str
 def _build_export_review(export: ExportState, policy: PolicyEditor) -> _ExportReview:
     entry = policy.find_entry(export.asset)
     lacks_entry = export.kind == "unplaced" and "*" in AssetName.from_id(entry.get("pattern", "*/*")).path
-    stays = export.kind == "unplaced" and not lacks_entry and entry["data_class"] in ("internal", EXCEPTION)
-    if stays or entry.get("keep") == ["*"]:
-        return _ExportReview(export, [], lacks_entry=False, lacks_list=False)
+    is_internal = (
+        export.kind == "unplaced" and not lacks_entry and entry["data_class"] in ("internal", EXCEPTION)
+    )
+    if is_internal or entry.get("keep") == ["*"]:
+        return _ExportReview(export, [], lacks_entry=False, lacks_allowlist=False)
 
     def is_undecided(column: ExportColumn) -> bool:
-        lines = _DECIDING if column.is_personal else ("keep", *_DECIDING)
-        is_named = any(filter_listed_columns([column.name], entry.get(line, ())) for line in lines)
-        return column.state == UNDECIDED and not is_named
+        settings = _PERSONAL_COLUMN_SETTINGS if column.is_personal else ("keep", *_PERSONAL_COLUMN_SETTINGS)
+        is_listed = any(filter_listed_columns([column.name], entry.get(setting, ())) for setting in settings)
+        return column.state == UNDECIDED and not is_listed
 
     # A proposal depends on the other columns of the table, too.
     shapes = [column.shape or ColumnShape(column.name, "text", 0, 0) for column in export.columns]
@@ -308,7 +327,7 @@ def _build_export_review(export: ExportState, policy: PolicyEditor) -> _ExportRe
             proposals[column.name].decision,
             proposals[column.name].reason
             if column.shape or proposals[column.name].decision != UNDECIDED
-            else _UNRUN,
+            else _NOT_RUN_REASON,
         )
         for column in filter(is_undecided, export.columns)
     ]
@@ -329,18 +348,18 @@ def _report_undecided_exports(
     at: SigningOptions,
     reviews: list[_ExportReview],
     exports: ExportsResponse,
-    elsewhere: dict[str, list[str]],
+    other_coalitions: dict[str, list[str]],
     shadowed: list[FileWarning],
     *,
     check: bool,
-    is_for_all: bool,
+    checks_all_coalitions: bool,
 ) -> None:
     undecided = [review for review in reviews if review.is_undecided]
     rows = [
         {
             "asset": review.export.asset,
             "lacks_entry": review.lacks_entry,
-            "lacks_list": review.lacks_list,
+            "lacks_list": review.lacks_allowlist,
             "columns": list(map(asdict, review.columns)),
         }
         for review in undecided
@@ -351,7 +370,7 @@ def _report_undecided_exports(
         for review in undecided:
             _print_export_review(out, review)
         _print_review_summary(out, reviews, exports)
-        _print_other_coalition_reminders(out, elsewhere)
+        _print_other_coalition_reminders(out, other_coalitions)
         if undecided and not check:
             out.print(
                 "No changes were made. Run the command in a terminal, or use --yes to accept all suggestions."
@@ -360,13 +379,13 @@ def _report_undecided_exports(
     value = {
         "undecided": rows,
         "unread": exports.unread,
-        "elsewhere": elsewhere,
+        "elsewhere": other_coalitions,
         "unclassified": exports.unclassified,
         "inactive": exports.inactive,
         "warnings": shadowed,
     }
     print_output(value, at.as_json, print_result)
-    if undecided or (check and exports.unclassified) or (elsewhere and is_for_all):
+    if undecided or (check and exports.unclassified) or (other_coalitions and checks_all_coalitions):
         raise typer.Exit(NEGATIVE)
 
 
@@ -385,12 +404,12 @@ def _print_export_review(out: Console, review: _ExportReview) -> None:
         )
         for column in review.columns
     )
-    unknown = (
+    empty_message = (
         "The step does not return a table."
         if review.export.is_unseen
         else "The asset's columns are not known yet. Run it once first."
     )
-    print_table(out, ("COLUMN", "SOURCES", "VALUES", "SUGGESTION"), rows, unknown)
+    print_table(out, ("COLUMN", "SOURCES", "VALUES", "SUGGESTION"), rows, empty_message)
 
 
 def _print_review_summary(out: Console, reviews: list[_ExportReview], exports: ExportsResponse) -> None:
@@ -413,12 +432,12 @@ def _print_review_summary(out: Console, reviews: list[_ExportReview], exports: E
     for asset, columns in exports.unread.items():
         if asset in exports.unclassified:
             continue
-        what = (
+        description = (
             f"{unescape_asset_names(asset)} has personal columns ({format_truncated_list(columns)}),"
             " and no governed step reads it"
         )
         out.print(
-            f'{what}. If it is sent outside your organization, set data_class = "{OUTGOING}" in its entry.'
+            f'{description}. If it is sent outside your organization, set data_class = "{OUTGOING}" in its entry.'
         )
     if exports.inactive:
         names = format_truncated_list([AssetName.from_id(asset).unescaped_path for asset in exports.inactive])
@@ -451,28 +470,28 @@ def _review_export(out: Console | None, review: _ExportReview, policy: PolicyEdi
     if out is not None:
         _print_export_review(out, review)
     if review.lacks_entry:
-        leaves = yes or typer.confirm(f"Is {review.name} sent outside your organization?", default=True)
+        is_export = yes or typer.confirm(f"Is {review.name} sent outside your organization?", default=True)
         policy.set_data_class(
             review.export.asset,
-            next(iter(policy.document.values.get("closed", ())), OUTGOING) if leaves else "internal",
+            next(iter(policy.document.values.get("closed", ())), OUTGOING) if is_export else "internal",
         )
-        if not leaves:
+        if not is_export:
             return
     if not review.export.columns:
         return
     if out is not None and not yes and not _prompt_for_column_decisions(out, review):
         return
-    lines = defaultdict[str, list[str]](list)
+    columns_by_setting = defaultdict[str, list[str]](list)
     for column in (column for column in review.columns if column.decision != UNDECIDED):
-        for line in ("keep", "plain") if column.decision == "plain" else (column.decision,):
-            lines[line].append(column.name)
-    if lines or review.export.kind != "unlisted":
-        policy.add_column_decisions(review.export.asset, lines)
+        for setting in ("keep", "plain") if column.decision == "plain" else (column.decision,):
+            columns_by_setting[setting].append(column.name)
+    if columns_by_setting or review.export.kind != "unlisted":
+        policy.add_column_decisions(review.export.asset, columns_by_setting)
 
 
 def _prompt_for_column_decisions(out: Console, review: _ExportReview) -> bool:
     """Ask until the person accepts the decisions, or skips the export."""
-    while answer := str(typer.prompt(_QUESTION, default="", show_default=False)).strip():
+    while answer := str(typer.prompt(_ACTION_PROMPT, default="", show_default=False)).strip():
         if answer == "skip":
             return False
         if problem := _apply_typed_decision(review, answer):
@@ -485,10 +504,13 @@ def _prompt_for_column_decisions(out: Console, review: _ExportReview) -> bool:
 def _apply_typed_decision(review: _ExportReview, answer: str) -> str:
     """Apply an answer such as `keep ward days`. Returns what is wrong with it, if anything is."""
     try:
-        decision, *words = shlex.split(answer)
+        decision, *arguments = shlex.split(answer)
     except ValueError:
         return "Missing closing quotation mark."
-    names, known = [typed.removesuffix(",") for typed in words], [column.name for column in review.columns]
+    names, known = (
+        [argument.removesuffix(",") for argument in arguments],
+        [column.name for column in review.columns],
+    )
     if decision not in _DECISIONS or not names:
         return 'Type an action followed by column names, for example: keep ward "Length of stay"'
     if unknown := [name for name in names if not filter_listed_columns([name], known)]:
@@ -511,9 +533,9 @@ def _apply_typed_decision(review: _ExportReview, answer: str) -> str:
     return ""
 
 
-def _write_policy_file(path: Path, text: str, before: str) -> None:
+def _write_policy_file(path: Path, text: str, previous_text: str) -> None:
     """Replace the file, with its own line ends and byte order mark. If the new text is invalid, the old one stays."""
-    if text == before:
+    if text == previous_text:
         return
     path = path.resolve()
     original, mode = path.read_bytes(), stat.S_IMODE(path.stat().st_mode)

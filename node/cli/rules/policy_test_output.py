@@ -15,18 +15,20 @@ from comity.node.messages.reason_text import describe_cause_with_columns
 
 
 def group_test_results(
-    judged: int, others: Iterable[ChangedDecision], unjudged: Iterable[UnevaluatedDecision]
+    evaluated_count: int,
+    changed_decisions: Iterable[ChangedDecision],
+    not_evaluated: Iterable[UnevaluatedDecision],
 ) -> dict[str, Any]:
     """The result of a trial. Decisions on one asset that differ in the same way are one entry, the newest first."""
     differing: defaultdict[str, list[ChangedDecision]] = defaultdict(list)
-    for other in others:
-        same = replace(other, decision="", at=0, member="")
-        differing[repr(same)].append(other)
-    without: defaultdict[str, list[UnevaluatedDecision]] = defaultdict(list)
-    for decision in unjudged:
-        without[f"{decision.code} {decision.message}"].append(decision)
+    for changed in changed_decisions:
+        group_key = replace(changed, decision="", at=0, member="")
+        differing[repr(group_key)].append(changed)
+    not_evaluated_groups: defaultdict[str, list[UnevaluatedDecision]] = defaultdict(list)
+    for decision in not_evaluated:
+        not_evaluated_groups[f"{decision.code} {decision.message}"].append(decision)
     return {
-        "judged": judged,
+        "judged": evaluated_count,
         "others": len({entry.decision for group in differing.values() for entry in group}),
         "differences": [
             {
@@ -43,16 +45,16 @@ def group_test_results(
                 "message": group[0].message,
                 "decisions": [entry.decision for entry in group],
             }
-            for group in without.values()
+            for group in not_evaluated_groups.values()
         ],
     }
 
 
-def print_test_results(out: Console, trial: dict[str, Any], own: str) -> None:
+def print_test_results(out: Console, results: dict[str, Any], own_member: str) -> None:
     """Print the result of a trial at the member `own`."""
     rows = [
         (
-            shorten_asset_name(difference["asset"], own),
+            shorten_asset_name(difference["asset"], own_member),
             difference["decided"],
             difference["foreseen"],
             _format_column_changes(difference),
@@ -60,17 +62,17 @@ def print_test_results(out: Console, trial: dict[str, Any], own: str) -> None:
             shorten_id(difference["decisions"][0]),
             _format_difference_reason(difference),
         )
-        for difference in trial["differences"]
+        for difference in results["differences"]
     ]
     if rows:
         print_table(
             out, ("ASSET", "ORIGINAL", "WITH DRAFT", "COLUMNS", "DECISIONS", "LATEST", "REASON"), rows, ""
         )
-    for group in trial["unjudged"]:
+    for group in results["unjudged"]:
         count = format_count(len(group["decisions"]), "decision")
         out.print(f"{count} could not be re-evaluated: {group['message'] or group['code']} [{group['code']}]")
     out.print(
-        f"Re-evaluated {format_count(trial['judged'], 'past decision')}: {trial['others']} would have been"
+        f"Re-evaluated {format_count(results['judged'], 'past decision')}: {results['others']} would have been"
         " different."
     )
 

@@ -19,20 +19,20 @@ app = create_command_group("record", "Submit and inspect signed records.")
 
 
 def deliver_and_report(
-    hand: SigningContext,
+    signing: SigningContext,
     signed: SignedRecord,
     out: Path | None,
-    sentence: str,
+    message: str,
     *,
     as_json: bool,
     warnings: Sequence[str] = (),
 ) -> None:
-    done = hand.deliver(signed, out, publish=out is None) | {"warnings": list(warnings)}
+    result = signing.deliver(signed, out, publish=out is None) | {"warnings": list(warnings)}
 
     show_lines(
-        done,
+        result,
         as_json,
-        f"{sentence} Record {signed.id.hex()}",
+        f"{message} Record {signed.id.hex()}",
         f"  written to {out}" if out is not None else "  published to all members",
     )
 
@@ -45,9 +45,9 @@ def submit(
     ],
 ) -> None:
     """Submit a signed record to the local node, which forwards it to the relevant members."""
-    hand = at.load_signing_context()
-    done = hand.deliver(hand.load_record(str(file)), None)
-    show_lines(done, at.as_json, f"The node accepted {done['kind']} {done['record']}.")
+    signing = at.load_signing_context()
+    result = signing.deliver(signing.load_record(str(file)), None)
+    show_lines(result, at.as_json, f"The node accepted {result['kind']} {result['record']}.")
 
 
 @register_command(app, "show", "comity record show RECORD", "comity record show credential.bin")

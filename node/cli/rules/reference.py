@@ -106,10 +106,10 @@ def publish_reference(
         sign_reference_values,
     )
 
-    hand, warnings = at.load_signing_context(), list[str]()
+    signing, warnings = at.load_signing_context(), list[str]()
     installed, files, locks, platforms = (list(ids or ()) for ids in (distributions, code, lock, platform))
     if from_intent:
-        measured = fetch_intent_evidence(hand, from_intent)
+        measured = fetch_intent_evidence(signing, from_intent)
         installed, files = [*installed, measured["distributions"]], [*files, measured["code"]]
         locks += [measured["lock"]] if "lock" in measured else []
         if (machine := measured.get("machine")) is not None and kind in (None, measured["type"]):
@@ -125,19 +125,19 @@ def publish_reference(
     machines = (
         MachineOptions(kind, platforms, firmware or (), image or (), root or ()) if kind is not None else None
     )
-    author = hand.load_organization_identity(at.organization_key, hand.read_coalition_id())
-    signed = sign_reference_values(author, installed, files, days=days, locks=locks, machines=machines)
-    warnings += list_publisher_warnings(hand, author.member, kind if platforms else None)
+    identity = signing.load_organization_identity(at.organization_key, signing.read_coalition_id())
+    signed = sign_reference_values(identity, installed, files, days=days, locks=locks, machines=machines)
+    warnings += list_publisher_warnings(signing, identity.member, kind if platforms else None)
     print_warnings(warnings, strict=False)
     counts = {
         "code measurement": len(files),
         f"{kind} platform": len(platforms),
         "root certificate file": len(root or ()),
     }
-    sentence = (
-        f"{author.member} trusts {' and '.join(format_count(n, what) for what, n in counts.items() if n)}."
+    message = (
+        f"{identity.member} trusts {' and '.join(format_count(n, noun) for noun, n in counts.items() if n)}."
     )
-    deliver_and_report(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)
+    deliver_and_report(signing, signed, out, message, as_json=at.as_json, warnings=warnings)
 
 
 @register_command(app, "endorse", "comity reference endorse --type snp vcek-and-chain.pem")
@@ -168,14 +168,14 @@ def endorse(
     """
     from comity.node.signing.reference_values import sign_endorsement
 
-    hand = at.load_signing_context()
-    author = hand.load_organization_identity(at.organization_key, hand.read_coalition_id())
-    signed = sign_endorsement(author, kind, file, days)
+    signing = at.load_signing_context()
+    identity = signing.load_organization_identity(at.organization_key, signing.read_coalition_id())
+    signed = sign_endorsement(identity, kind, file, days)
     deliver_and_report(
-        hand,
+        signing,
         signed,
         out,
-        f"{author.member} provides an endorsement file for {kind} evidence.",
+        f"{identity.member} provides an endorsement file for {kind} evidence.",
         as_json=at.as_json,
     )
 
@@ -199,7 +199,10 @@ def withdraw_reference(
     """
     from comity.node.signing.credentials import sign_revocation
 
-    hand, kinds = at.load_signing_context().with_record_coalition(named), ("reference_values", "endorsement")
-    signed = sign_revocation(hand, named, "withdrawn", organization_key=at.organization_key, kinds=kinds)
-    sentence = f"{signed.header.member} withdrew {shorten_id(signed.header.subject[0].hex())}."
-    deliver_and_report(hand, signed, out, sentence, as_json=at.as_json)
+    signing, kinds = (
+        at.load_signing_context().with_record_coalition(named),
+        ("reference_values", "endorsement"),
+    )
+    signed = sign_revocation(signing, named, "withdrawn", organization_key=at.organization_key, kinds=kinds)
+    message = f"{signed.header.member} withdrew {shorten_id(signed.header.subject[0].hex())}."
+    deliver_and_report(signing, signed, out, message, as_json=at.as_json)

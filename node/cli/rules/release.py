@@ -47,9 +47,9 @@ app = create_command_group(
     "release", "Approve, decline, and inspect releases, which allow partners to receive copies of an asset."
 )
 
-VERSION_DAYS: Final = 7
+VERSION_APPROVAL_DAYS: Final = 7
 """Days for which the approval of one version holds by default, as in the page. The copy follows within a minute."""
-ASSET_DAYS: Final = 90
+ASSET_APPROVAL_DAYS: Final = 90
 """Days for which an agreement to all versions holds by default, as a credential does."""
 
 DaysOption = Annotated[
@@ -57,7 +57,8 @@ DaysOption = Annotated[
     declare_number_option(
         1,
         3_650,
-        f"Number of days until the approval expires. Defaults to {ASSET_DAYS}, or {VERSION_DAYS} for a"
+        f"Number of days until the approval expires. Defaults to {ASSET_APPROVAL_DAYS},"
+        f" or {VERSION_APPROVAL_DAYS} for a"
         " single version.",
         "--days",
     ),
@@ -153,31 +154,38 @@ def approve(
     from comity.attestation.state_machines.releases import sign_version_release_approval
     from comity.node.signing.context import now
 
-    hand = at.load_signing_context().with_record_coalition(credential)
-    author = _load_signing_identity(at, hand, key, credential)
-    whole, is_named = _resolve_single_asset(hand, author, asset), bool(version) or partition is not None
+    signing = at.load_signing_context().with_record_coalition(credential)
+    identity = _load_signing_identity(at, signing, key, credential)
+    asset_id, is_version_selected = (
+        _resolve_single_asset(signing, identity, asset),
+        bool(version) or partition is not None,
+    )
     # An organization agrees to all versions, as an owner.
-    if not is_named and (key is None or not _needs_per_version_approval(hand, whole, to)):
-        _approve_all_versions(at, hand, author, credential, whole, to, days or ASSET_DAYS, out)
+    if not is_version_selected and (key is None or not _needs_per_version_approval(signing, asset_id, to)):
+        _approve_all_versions(
+            at, signing, identity, credential, asset_id, to, days or ASSET_APPROVAL_DAYS, out
+        )
         return
-    rows = select_versions(_list_version_releases(hand, whole), version, to, partition, ("waiting",))
+    rows = select_versions(_list_version_releases(signing, asset_id), version, to, partition, ("waiting",))
     confirm_versions(at, rows, "Approve these copies?", yes=yes or bool(version))
 
     def sign_version_approval(row: ReleaseEntry) -> SignedRecord:
         version_id, digest = bytes.fromhex(row.get("version", "")), bytes.fromhex(row.get("digest", ""))
         return sign_version_release_approval(
-            author, version_id, digest, row["to"], now() + (days or VERSION_DAYS) * DAY_S, now()
+            identity, version_id, digest, row["to"], now() + (days or VERSION_APPROVAL_DAYS) * DAY_S, now()
         )
 
-    _deliver_version_decisions(at, hand, credential, rows, map(sign_version_approval, rows), out, "Approved")
+    _deliver_version_decisions(
+        at, signing, credential, rows, map(sign_version_approval, rows), out, "Approved"
+    )
 
 
 def _approve_all_versions(
     at: SigningOptions,
-    hand: SigningContext,
-    author: SigningIdentity,
+    signing: SigningContext,
+    identity: SigningIdentity,
     credential: str,
-    whole: str,
+    asset_id: str,
     to: str,
     days: int,
     out: Path | None,
@@ -186,29 +194,38 @@ def _approve_all_versions(
     from comity.node.coalition.epoch_view import get_epoch_policies
     from comity.node.signing.context import now
 
-    file = hand.read_coalition_file()
+    file = signing.read_coalition_file()
     members, policies = sorted(file.current_members), get_epoch_policies(file, file.epochs[-1]).values()
     # A release can name the member of another coalition, into which the data cross.
-    named = (name for policy in policies for release in policy.releases for name in release.recipients)
-    if to not in (*members, *named, "*"):
+    policy_recipients = (
+        name for policy in policies for release in policy.releases for name in release.recipients
+    )
+    if to not in (*members, *policy_recipients, "*"):
         raise ConfigError(
             f"--to {f'{to} is not a known member' if to else 'is required'}. Specify one of"
             f" {', '.join(members)}, or '*' for all members. To release to a member of another coalition,"
             " first add that member to `[[releases]]` in the policy. '*' then includes that member too."
         )
-    signed = sign_asset_release_approval(author, whole, to, now() + days * DAY_S, now())
-    before = _fetch_release_status(hand, whole, to).causes if out is None else []
-    done = hand.deliver(signed, out, publish=out is None)
-    after = _fetch_release_status(hand, whole, to) if out is None else None
-    lacking = after.causes if after else []
+    signed = sign_asset_release_approval(identity, asset_id, to, now() + days * DAY_S, now())
+    causes_before = _fetch_release_status(signing, asset_id, to).causes if out is None else []
+    result = signing.deliver(signed, out, publish=out is None)
+    status_after = _fetch_release_status(signing, asset_id, to) if out is None else None
+    unmet_needs = status_after.causes if status_after else []
     problem = (
-        _explain_ineffective_approval(hand, credential, whole, after)
-        if after and lacking and lacking == before
+        _explain_ineffective_approval(signing, credential, asset_id, status_after)
+        if status_after and unmet_needs and unmet_needs == causes_before
         else ""
     )
-    done |= {"asset": whole, "to": to, "lacking": [need.message for need in lacking], "problem": problem}
-    who = "every member" if to == "*" else to
-    lines = [f"{author.member} approved sending copies of {whole} to {who}. Record {signed.id.hex()}"]
+    result |= {
+        "asset": asset_id,
+        "to": to,
+        "lacking": [need.message for need in unmet_needs],
+        "problem": problem,
+    }
+    recipient = "every member" if to == "*" else to
+    lines = [
+        f"{identity.member} approved sending copies of {asset_id} to {recipient}. Record {signed.id.hex()}"
+    ]
     if problem:
         lines = [f"Signed {signed.id.hex()}", f"This record has no effect: {problem}."]
     elif to == "*":
@@ -216,25 +233,27 @@ def _approve_all_versions(
             "  If the data is transferred to another coalition, this also covers that coalition's members,"
             " where the policy allows."
         )
-    lines += [f"  still missing: {need.message}" for need in lacking]
-    if not lacking:
-        lines.append(f"  If all other requirements are met, {_describe_delivery(hand, whole, to)}.")
-    show_lines(done, at.as_json, *lines)
+    lines += [f"  still missing: {need.message}" for need in unmet_needs]
+    if not unmet_needs:
+        lines.append(f"  If all other requirements are met, {_describe_delivery(signing, asset_id, to)}.")
+    show_lines(result, at.as_json, *lines)
     if problem:
         raise typer.Exit(NEGATIVE)
 
 
-def _describe_delivery(hand: SigningContext, asset: str, to: str) -> str:
+def _describe_delivery(signing: SigningContext, asset: str, to: str) -> str:
     """Only the writer's running node knows whether an asset is shared."""
     from comity.node.client import NodeError, share_client
 
     with suppress(NodeError, ConfigError):
         shares = (
-            share for share in share_client.list_shares(hand.create_reader_client()) if share.asset == asset
+            share
+            for share in share_client.list_shares(signing.create_reader_client())
+            if share.asset == asset
         )
         if any(to in ("*", recipient.member) for share in shares for recipient in share.recipients):
             return "the share's recipients can fetch the asset in their steps"
-        if get_member_id(asset) == hand.read_config().member:
+        if get_member_id(asset) == signing.read_config().member:
             return "the copy will be written by the next run that materializes or reads the asset"
     return "the asset's writer can now share or publish it"
 
@@ -272,10 +291,10 @@ def decline(
     from comity.node.signing.context import now
     from comity.protocol.pooling.records import NO_REASON, is_site_response_asset
 
-    hand = at.load_signing_context().with_record_coalition(credential)
-    author = _load_signing_identity(at, hand, key, credential)
-    whole = _resolve_single_asset(hand, author, asset)
-    if is_site_response_asset(whole):
+    signing = at.load_signing_context().with_record_coalition(credential)
+    identity = _load_signing_identity(at, signing, key, credential)
+    asset_id = _resolve_single_asset(signing, identity, asset)
+    if is_site_response_asset(asset_id):
         if reason:
             print_to_stderr("Your reason was not recorded, because the requester would be able to read it.")
         reason = NO_REASON
@@ -283,47 +302,49 @@ def decline(
         raise typer.BadParameter("A reason is required to decline a release.", param_hint="--reason")
     validate_decline_reason(reason)
     rows = select_versions(
-        _list_version_releases(hand, whole), version, "", partition, ("waiting", "approved")
+        _list_version_releases(signing, asset_id), version, "", partition, ("waiting", "approved")
     )
     confirm_versions(at, rows, "Decline these copies?", yes=yes or bool(version))
     signed = (
-        sign_version_release_decline(author, bytes.fromhex(row.get("version", "")), row["to"], reason, now())
+        sign_version_release_decline(
+            identity, bytes.fromhex(row.get("version", "")), row["to"], reason, now()
+        )
         for row in rows
     )
-    _deliver_version_decisions(at, hand, credential, rows, signed, None, "Declined")
+    _deliver_version_decisions(at, signing, credential, rows, signed, None, "Declined")
 
 
-def _resolve_single_asset(hand: SigningContext, author: SigningIdentity, asset: str) -> str:
-    whole = qualify_asset_pattern(asset, member=author.member, domains=hand.read_member_domains())
-    if "*" in whole:
+def _resolve_single_asset(signing: SigningContext, identity: SigningIdentity, asset: str) -> str:
+    asset_id = qualify_asset_pattern(asset, member=identity.member, domains=signing.read_member_domains())
+    if "*" in asset_id:
         raise ConfigError(
             f"{asset}: Patterns are not supported, because each asset is released separately. Specify a"
             " single asset."
         )
-    return whole
+    return asset_id
 
 
-def _list_version_releases(hand: SigningContext, asset: str) -> list[ReleaseEntry]:
+def _list_version_releases(signing: SigningContext, asset: str) -> list[ReleaseEntry]:
     return [
         row
-        for row in hand.create_reader_client().list_releases()
+        for row in signing.create_reader_client().list_releases()
         if row["asset"] == asset and "version" in row
     ]
 
 
-def _needs_per_version_approval(hand: SigningContext, asset: str, to: str) -> bool:
+def _needs_per_version_approval(signing: SigningContext, asset: str, to: str) -> bool:
     """Whether a person's approval has to name a version. Without a node that is not known."""
     from comity.node.client import NodeError
 
     with suppress(NodeError, ConfigError):
-        if any(to in ("", "*") or row["to"] in (to, "*") for row in _list_version_releases(hand, asset)):
+        if any(to in ("", "*") or row["to"] in (to, "*") for row in _list_version_releases(signing, asset)):
             return True
-    return _fetch_release_status(hand, asset, to or "*").each_version
+    return _fetch_release_status(signing, asset, to or "*").each_version
 
 
 def _deliver_version_decisions(
     at: SigningOptions,
-    hand: SigningContext,
+    signing: SigningContext,
     credential: str,
     rows: list[ReleaseEntry],
     records: Iterator[SignedRecord],
@@ -345,16 +366,21 @@ def _deliver_version_decisions(
             " with --to."
         )
     asset, to = rows[0]["asset"], rows[0]["to"]
-    first = ReleaseRequest(rows[0].get("version", ""), to)
-    before = hand.create_bridge_client().check_release(first).causes
-    done = [hand.deliver(next(records), out, publish=out is None)]
-    after = hand.create_bridge_client().check_release(first)
-    lacking = after.causes
+    first_request = ReleaseRequest(rows[0].get("version", ""), to)
+    causes_before = signing.create_bridge_client().check_release(first_request).causes
+    results = [signing.deliver(next(records), out, publish=out is None)]
+    status_after = signing.create_bridge_client().check_release(first_request)
+    unmet_needs = status_after.causes
     problem = (
-        _explain_ineffective_approval(hand, credential, asset, after) if lacking == before and not out else ""
+        _explain_ineffective_approval(signing, credential, asset, status_after)
+        if unmet_needs == causes_before and not out
+        else ""
     )
-    done += [hand.deliver(record, None) for record in (() if problem else records)]
-    ids, missing = [sent["record"] for sent in done], [need.message for need in lacking if verb == "Approved"]
+    results += [signing.deliver(record, None) for record in (() if problem else records)]
+    ids, missing = (
+        [sent["record"] for sent in results],
+        [need.message for need in unmet_needs if verb == "Approved"],
+    )
     subject = (
         f"{format_release_entry(rows[0])}. Record {ids[0]}" if len(ids) == 1 else f"{len(ids):,} copies."
     )
@@ -365,7 +391,7 @@ def _deliver_version_decisions(
         lines += sorted(
             {f"  {describe_pending_copy(asset, is_shared=row.get('shared', False))}" for row in rows}
         )
-    value = done[0] | {"asset": asset, "to": to, "lacking": missing, "problem": problem}
+    value = results[0] | {"asset": asset, "to": to, "lacking": missing, "problem": problem}
     value |= {"records": ids, "versions": [row.get("version") for row in rows[: len(ids)]]}
     show_lines(value, at.as_json, *lines)
     if problem:
@@ -393,11 +419,13 @@ def withdraw(
     """
     from comity.node.signing.approvals_and_tickets import sign_withdrawal
 
-    hand = at.load_signing_context().with_record_coalition(named)
-    author = _load_signing_identity(at, hand, key, credential)
-    record = hand.resolve_record_id(named, "observation")
-    done = hand.deliver(sign_withdrawal(author, record), out, publish=out is None) | {"withdrawn": record}
-    show_lines(done, at.as_json, f"{author.member} withdrew {shorten_id(record)}.")
+    signing = at.load_signing_context().with_record_coalition(named)
+    identity = _load_signing_identity(at, signing, key, credential)
+    record = signing.resolve_record_id(named, "observation")
+    result = signing.deliver(sign_withdrawal(identity, record), out, publish=out is None) | {
+        "withdrawn": record
+    }
+    show_lines(result, at.as_json, f"{identity.member} withdrew {shorten_id(record)}.")
 
 
 @register_command(
@@ -405,7 +433,7 @@ def withdraw(
     "list",
     "comity release list",
     "comity release list --json",
-    in_each=True,
+    per_coalition=True,
     option_help={
         "outcome": ("Only show releases with this status: `approved`, `waiting`, `declined`, or `outdated`."),
         "member": "Only show releases for which this member is the recipient.",
@@ -433,13 +461,13 @@ def list_releases(at: ListOptions) -> None:
         ),
         "No releases.",
     )
-    single = (row for row in reversed(page.rows) if "version" in row and describe_next_step(row))
-    notes = {(row["asset"], describe_next_step(row)): row for row in single if not at.as_json}
+    version_rows = (row for row in reversed(page.rows) if "version" in row and describe_next_step(row))
+    notes = {(row["asset"], describe_next_step(row)): row for row in version_rows if not at.as_json}
     for (_, note), row in notes.items():
         Console().print(f"{format_release_entry(row)} is {row['state']}: {note.removesuffix('.')}.")
 
 
-def _fetch_release_status(hand: SigningContext, asset: str, to: str) -> ReleaseResponse:
+def _fetch_release_status(signing: SigningContext, asset: str, to: str) -> ReleaseResponse:
     """Whether a copy of the newest version may be made.
 
     It has no causes if the node cannot say: another member made the asset, or nobody yet.
@@ -447,14 +475,14 @@ def _fetch_release_status(hand: SigningContext, asset: str, to: str) -> ReleaseR
     from comity.node.client import NodeError, ReleaseRequest, ReleaseResponse
 
     try:
-        version = hand.create_reader_client().list_version_reports(asset)["actuation"]
-        return hand.create_bridge_client().check_release(ReleaseRequest(version, to))
+        version = signing.create_reader_client().list_version_reports(asset)["actuation"]
+        return signing.create_bridge_client().check_release(ReleaseRequest(version, to))
     except (NodeError, ConfigError):
         return ReleaseResponse(allowed=False)
 
 
 def _explain_ineffective_approval(
-    hand: SigningContext, credential: str, asset: str, status: ReleaseResponse
+    signing: SigningContext, credential: str, asset: str, status: ReleaseResponse
 ) -> str:
     """Why an agreement has not helped a copy that still lacks something."""
     from comity.node.signing.context import decode_credential_body
@@ -462,13 +490,13 @@ def _explain_ineffective_approval(
     classes = sorted({str(need.parameters["class"]) for need in status.causes if "class" in need.parameters})
     if not classes:
         return "the copy is not waiting for this approval"
-    wanted = f"someone in the authority class {' or '.join(classes)}"
+    required_approver = f"someone in the authority class {' or '.join(classes)}"
     if not credential:
         return (
-            f"the organization has approved, but the release requires approval from {wanted}, using --key"
+            f"the organization has approved, but the release requires approval from {required_approver}, using --key"
             " and --credential"
         )
-    body = decode_credential_body(hand.load_credential(credential))
+    body = decode_credential_body(signing.load_credential(credential))
     if "approve" not in body.actions:
         return (
             f"the credential for {body.subject} does not allow approvals. Issue a new one with --action"
@@ -479,13 +507,13 @@ def _explain_ineffective_approval(
     if not any(matches_pattern(pattern, asset) for pattern in body.assets):
         return f"the credential for {body.subject} does not cover {asset}"
     return (
-        f"the release requires approval from {wanted}. The credential for {body.subject} is for a different"
+        f"the release requires approval from {required_approver}. The credential for {body.subject} is for a different"
         " class, environment, purpose, or coalition, or its holder produced this version"
     )
 
 
 def _load_signing_identity(
-    at: SigningOptions, hand: SigningContext, key: Path | None, credential: str
+    at: SigningOptions, signing: SigningContext, key: Path | None, credential: str
 ) -> SigningIdentity:
     if (key is None) != (not credential):
         raise ConfigError(
@@ -493,5 +521,5 @@ def _load_signing_identity(
             " to sign for the organization."
         )
     if key is None:
-        return hand.load_organization_identity(at.organization_key, hand.read_coalition_id())
-    return hand.load_holder_identity(key, hand.load_credential(credential))
+        return signing.load_organization_identity(at.organization_key, signing.read_coalition_id())
+    return signing.load_holder_identity(key, signing.load_credential(credential))

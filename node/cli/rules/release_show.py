@@ -16,7 +16,7 @@ from comity.node.cli.terminal.output import Console, print_table
 from comity.node.messages.escaping import format_safe_json, is_visible, restore_asset_names
 from comity.protocol.errors import ConfigError
 
-_DOUBTFUL: Final = re.compile(r'^NULL$|^["\s]|\s$|\s\s|\\|_u-')
+_AMBIGUOUS_CELL: Final = re.compile(r'^NULL$|^["\s]|\s$|\s\s|\\|_u-')
 
 
 def show_result(
@@ -43,30 +43,33 @@ def show_result(
     `results` section of node.toml.
     """
     from comity.attestation.authority.authoring import NO_SALT
-    from comity.node.client.result_preview_schemas import LOOKED
+    from comity.node.client.result_preview_schemas import PREVIEW_CLAIM
     from comity.node.signing.context import now
     from comity.protocol.bodies.execution import Observation
 
     if (key is None) != (not credential):
         raise ConfigError("--key and --credential must be used together. Pass both to see the rows.")
-    hand, out = at.load_signing_context().with_record_coalition(credential), Console()
-    kept = hand.create_reader_client().get_result_details(name)
+    signing, out = at.load_signing_context().with_record_coalition(credential), Console()
+    result = signing.create_reader_client().get_result_details(name)
     if not at.as_json:
-        print_facts(out, kept["facts"])
-        out.print("", f"Version {kept['version']}", f"Content digest: {kept['digest']}")
+        print_facts(out, result["facts"])
+        out.print("", f"Version {result['version']}", f"Content digest: {result['digest']}")
     parts = []
     if key is not None:
-        author = hand.load_holder_identity(key, hand.load_credential(credential))
+        identity = signing.load_holder_identity(key, signing.load_credential(credential))
         body = Observation(
-            NO_SALT, LOOKED, shown=bytes.fromhex(kept["digest"]), parameters={"nonce": secrets.token_hex(16)}
+            NO_SALT,
+            PREVIEW_CLAIM,
+            shown=bytes.fromhex(result["digest"]),
+            parameters={"nonce": secrets.token_hex(16)},
         )
-        asked = author.create_record(
-            "observation", body, now(), subject=(bytes.fromhex(kept["version"]),), outcome="observed"
+        view_record = identity.create_record(
+            "observation", body, now(), subject=(bytes.fromhex(result["version"]),), outcome="observed"
         )
-        parts = hand.create_operator_client().preview_result(asked.to_bytes())
+        parts = signing.create_operator_client().preview_result(view_record.to_bytes())
     if at.as_json:
         sys.stdout.write(
-            format_safe_json(restore_asset_names(kept) | {"parts": msgspec.to_builtins(parts)}) + "\n"
+            format_safe_json(restore_asset_names(result) | {"parts": msgspec.to_builtins(parts)}) + "\n"
         )
         return
     for part in parts:
@@ -78,8 +81,8 @@ def show_result(
                 (list(map(_format_cell, row)) for row in part.rows),
                 "",
             )
-    if not parts and kept["ended"]:
-        out.print(f"The rows can no longer be shown: {kept['ended']}")
+    if not parts and result["ended"]:
+        out.print(f"The rows can no longer be shown: {result['ended']}")
     elif not parts:
         out.print("To see the rows, add --key and --credential.")
 
@@ -88,6 +91,6 @@ def _format_cell(text: str | None) -> str:
     """A cell that cannot be taken for a missing value, for two cells, or for the name of an asset."""
     if text is None:
         return "NULL"
-    if _DOUBTFUL.search(text) or not is_visible(text):
+    if _AMBIGUOUS_CELL.search(text) or not is_visible(text):
         return format_safe_json(text).replace("_u-", "_u\\u002d")
     return text

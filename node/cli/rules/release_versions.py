@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from comity.node.cli.terminal.options import SigningOptions
     from comity.node.client.governance_responses import ReleaseEntry
 
-SHOWN_MAX: Final = 20
+LISTED_VERSIONS_MAX: Final = 20
 """Versions that are listed before the question. More would push the first ones off the screen."""
 
 
@@ -29,7 +29,7 @@ def select_versions(
     Raises:
         ConfigError: there is none.
     """
-    fits: list[ReleaseEntry] = [
+    matches: list[ReleaseEntry] = [
         {**row, "to": to or row["to"]}
         for row in sorted(rows, key=lambda row: row.get("generation", 0))
         if row.get("version", "").startswith(version)
@@ -37,18 +37,21 @@ def select_versions(
         and (to in ("", "*") or row["to"] in (to, "*"))
     ]
     # A version that has its approvals here may still wait for another coalition, or for the operator.
-    answerable = (row for row in fits if "approved" in states or not row["record"])
-    by_recipient = {(row.get("partition"), row["to"]): row for row in answerable if row["state"] in states}
-    if version and len({row.get("version") for row in fits}) > 1:
+    actionable = (row for row in matches if "approved" in states or not row["record"])
+    by_recipient = {(row.get("partition"), row["to"]): row for row in actionable if row["state"] in states}
+    if version and len({row.get("version") for row in matches}) > 1:
         raise ConfigError(f"More than one version ID starts with {version}. Use a longer prefix.")
     if not by_recipient:
-        why = (
+        explanation = (
             "No matching version is waiting on this node. Run `comity release list` on the node that writes"
             " the asset."
         )
-        if fits:
-            why = f"{format_release_entry(fits[-1])} is {fits[-1]['state']}: {describe_next_step(fits[-1])}"
-        raise ConfigError(f"Nothing was signed. {why.removesuffix('.')}.")
+        if matches:
+            explanation = (
+                f"{format_release_entry(matches[-1])} is {matches[-1]['state']}:"
+                f" {describe_next_step(matches[-1])}"
+            )
+        raise ConfigError(f"Nothing was signed. {explanation.removesuffix('.')}.")
     # The first shows whether a signature helps, so it is one that lacks the most.
     return sorted(by_recipient.values(), key=lambda row: (-len(row["who"]), row.get("partition"), row["to"]))
 
@@ -59,10 +62,10 @@ def confirm_versions(at: SigningOptions, rows: Sequence[ReleaseEntry], question:
         out = Console()
         cells = [
             (format_release_entry(row), format_time_to_minute(row["at"]), row.get("rows", "-"), row["to"])
-            for row in rows[:SHOWN_MAX]
+            for row in rows[:LISTED_VERSIONS_MAX]
         ]
         print_table(out, ("VERSION", "CREATED", "ROWS", "TO"), cells, "")
-        out.print(f"and {len(rows) - SHOWN_MAX:,} more" if len(rows) > SHOWN_MAX else "")
+        out.print(f"and {len(rows) - LISTED_VERSIONS_MAX:,} more" if len(rows) > LISTED_VERSIONS_MAX else "")
     if not yes and not at.is_interactive:
         raise ConfigError(
             "Nothing was signed, because Comity cannot prompt for confirmation here. Specify the version"

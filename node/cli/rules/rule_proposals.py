@@ -10,7 +10,7 @@ from comity.node.cli.terminal.formatting import format_count
 from comity.node.cli.terminal.options import declare_option, should_use_closed_policy
 from comity.node.cli.terminal.output import Console, print_table
 from comity.node.cli.terminal.progress import show_progress
-from comity.node.client.export_schemas import REVIEW
+from comity.node.client.export_schemas import REVIEW_COMMAND
 from comity.node.client.local_node import POLICY_FILE
 from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
@@ -18,9 +18,9 @@ from comity.protocol.errors import ConfigError
 if TYPE_CHECKING:
     from comity.node.dev.dagster_processes import CodeLocationSummary
 
-_SIGNS: Final = ("workspace.yaml", "definitions.py", "dg.toml", "pyproject.toml")
+_PROJECT_MARKER_FILES: Final = ("workspace.yaml", "definitions.py", "dg.toml", "pyproject.toml")
 """Files that mark the folder of a project."""
-_ROWS_MAX: Final = 6
+_LISTED_ASSETS_MAX: Final = 6
 """The most assets that are listed one by one. More are summarized, so that the output fits on a screen."""
 DagsterOption = Annotated[
     Path | None,
@@ -58,42 +58,43 @@ def propose_rules(
     from comity.node.coalition.scripted_tables import find_script_outputs
     from comity.node.dev.dagster_processes import ProjectFailedError
 
-    ruled = (folder / POLICY_FILE).exists()
+    has_policy = (folder / POLICY_FILE).exists()
     with show_progress("reading the Dagster project", as_json=as_json):
         locations = read_project(dagster) if scripts is None else {}
-    read = {name: location for name, location in locations.items() if not location.problem}
-    unread = {name: entry.problem.split("\n  ") for name, entry in locations.items() if entry.problem}
-    if unread and not read and not ruled:
-        name, (problem, *lines) = next(iter(unread.items()))
+    loaded = {name: location for name, location in locations.items() if not location.problem}
+    load_errors = {name: entry.problem.split("\n  ") for name, entry in locations.items() if entry.problem}
+    if load_errors and not loaded and not has_policy:
+        name, (problem, *lines) = next(iter(load_errors.items()))
         raise ProjectFailedError(
             "\n  ".join([f"Nothing was created, because {name} could not be loaded: {problem}", *lines])
         )
-    tables = tuple({table.asset: table for location in read.values() for table in location.tables}.values())
+    tables = tuple({table.asset: table for location in loaded.values() for table in location.tables}.values())
     if not locations and dagster is None:
         tables = tuple(find_script_outputs(scripts or Path()))
-    lacking: dict[str, str] = {}
-    if ruled and tables:
+    missing_by_file: dict[str, str] = {}
+    if has_policy and tables:
         source = read_policy(folder / POLICY_FILE)
         entries, rule = propose_policy_additions(source.policy, tables)
         if entries:
-            lacking[str(folder / POLICY_FILE)] = entries
+            missing_by_file[str(folder / POLICY_FILE)] = entries
         # A policy without a Cedar file gets the rule by itself.
         if rule and source.rules_path.suffix != ".toml":
-            lacking[str(source.rules_path)] = rule
+            missing_by_file[str(source.rules_path)] = rule
     is_closed = should_use_closed_policy(closed, as_json=as_json)
-    only_read = {name for entry in read.values() for name in entry.read}
-    files, notable = generate_policy_files(tables, only_read, is_closed=is_closed)
+    external_assets = {name for entry in loaded.values() for name in entry.read}
+    files, notable = generate_policy_files(tables, external_assets, is_closed=is_closed)
     return {
         "written": list(map(str, write_missing_policy_files(folder, files))),
-        "ruled": ruled,
-        "closed": is_closed and not ruled,
+        "ruled": has_policy,
+        "closed": is_closed and not has_policy,
         "policy": str(folder / POLICY_FILE),
-        "locations": list(read),
+        "locations": list(loaded),
         "assets": len(tables),
-        "proposals": [] if ruled else [proposal.to_json() for proposal in notable],
-        "additions": lacking,
+        "proposals": [] if has_policy else [proposal.to_json() for proposal in notable],
+        "additions": missing_by_file,
         "unread": [
-            {"location": name, "problem": why[0], "traceback": why[1:]} for name, why in unread.items()
+            {"location": name, "problem": error_lines[0], "traceback": error_lines[1:]}
+            for name, error_lines in load_errors.items()
         ],
     }
 
@@ -108,7 +109,10 @@ def read_project(dagster: Path | None, *, traces: bool = False) -> dict[str, Cod
         require_dagster_packages,
     )
 
-    is_project = any(Path(sign).exists() for sign in _SIGNS) or find_sole_definitions_file(Path()) is not None
+    is_project = (
+        any(Path(marker).exists() for marker in _PROJECT_MARKER_FILES)
+        or find_sole_definitions_file(Path()) is not None
+    )
     if dagster is None and not is_project:
         return {}
     try:
@@ -119,8 +123,8 @@ def read_project(dagster: Path | None, *, traces: bool = False) -> dict[str, Cod
         projects = list(find_projects(dagster or Path()))
         require_dagster_packages(webserver=False)
     except ConfigError as exc:
-        is_other = dagster is None and isinstance(exc, NoProjectError)
-        return {} if is_other else {str(dagster or Path.cwd()): CodeLocationSummary(problem=str(exc))}
+        is_not_dagster = dagster is None and isinstance(exc, NoProjectError)
+        return {} if is_not_dagster else {str(dagster or Path.cwd()): CodeLocationSummary(problem=str(exc))}
     return read_code_location_tables(projects, traces=traces)
 
 
@@ -158,7 +162,7 @@ def _print_rule_effects(out: Console, value: dict[str, Any]) -> None:
             "If your assets are defined elsewhere, generate entries for them with `comity policy template"
             " comity --dagster FILE`."
         )
-    if value["closed"] and len(proposals) > _ROWS_MAX:
+    if value["closed"] and len(proposals) > _LISTED_ASSETS_MAX:
         _print_proposal_summary(out, proposals, value["policy"])
         return
     if proposals:
@@ -173,13 +177,15 @@ def _print_rule_effects(out: Console, value: dict[str, Any]) -> None:
     )
     if value["closed"]:
         out.print('An export stores only the columns in its allowlist, such as keep = ["ward", "days"].')
-        out.print(f"Write the allowlists by hand, or run your pipeline once and then run: {REVIEW}")
+        out.print(f"Write the allowlists by hand, or run your pipeline once and then run: {REVIEW_COMMAND}")
     else:
         out.print(
             "This policy is open: an export drops only the columns in the policy's `personal` list, and all"
             " other columns are exported."
         )
-        out.print(f"To export only allowlisted columns, run your pipeline once and then run: {REVIEW}")
+        out.print(
+            f"To export only allowlisted columns, run your pipeline once and then run: {REVIEW_COMMAND}"
+        )
     out.print(f"To get started, you only need to edit {value['policy']}.")
 
 
@@ -190,15 +196,15 @@ def _print_proposal_summary(out: Console, proposals: list[dict[str, Any]], polic
         f'Proposed {format_count(exports, "export")}, with data_class = "outgoing". Check the entries in {policy}.'
     )
     examples = {row["leaves"]: row["asset"] for row in reversed(proposals)}
-    for reason, count in reasons.most_common(_ROWS_MAX):
+    for reason, count in reasons.most_common(_LISTED_ASSETS_MAX):
         out.print(f"  {format_count(count, 'asset')}, such as {examples[reason]}: {reason}")
-    if len(reasons) > _ROWS_MAX:
-        out.print(f"  ... and {format_count(len(reasons) - _ROWS_MAX, 'other reason')}")
+    if len(reasons) > _LISTED_ASSETS_MAX:
+        out.print(f"  ... and {format_count(len(reasons) - _LISTED_ASSETS_MAX, 'other reason')}")
     personal = sum(bool(row["personal"]) for row in proposals)
     out.print(
         f"Found possible PII in {format_count(personal, 'asset')}. To find exports that were missed, run this in"
         " your project:",
         f"  comity policy lint {quote_for_shell(policy)} --dagster .",
         "An export stores only allowlisted columns. To create the allowlists, run your pipeline once and"
-        f" then run: {REVIEW}",
+        f" then run: {REVIEW_COMMAND}",
     )

@@ -102,28 +102,36 @@ def publish_transition(
             " with other types. Members of that coalition can look up the ID with `comity coalition list"
             " --json`."
         )
-    hand = at.load_signing_context()
-    author = hand.load_organization_identity(at.organization_key, hand.read_coalition_id())
+    signing = at.load_signing_context()
+    identity = signing.load_organization_identity(at.organization_key, signing.read_coalition_id())
     # The writer of the output may join the coalition later.
-    whole = qualify_asset_pattern(asset, member=author.member)
-    if kind == "cross" and len(hand.read_coalition_file().members) == 1:
+    full_pattern = qualify_asset_pattern(asset, member=identity.member)
+    if kind == "cross" and len(signing.read_coalition_file().members) == 1:
         raise ConfigError(
             "This coalition has no other members. Use --coalition to select the coalition in which your"
             " data is shared."
         )
     # The names of a crossing are those of the other coalition.
-    known = load_known_names(hand) if kind != "cross" else None
-    warnings = known.list_asset_warnings((whole,)) + known.list_purpose_warnings((purpose,)) if known else []
-    if asset not in (whole, "**"):
+    known = load_known_names(signing) if kind != "cross" else None
+    warnings = (
+        known.list_asset_warnings((full_pattern,)) + known.list_purpose_warnings((purpose,)) if known else []
+    )
+    if asset not in (full_pattern, "**"):
         warnings.append(
-            f"{asset} is interpreted as {whole}. To refer to another member's output, prefix it with that"
+            f"{asset} is interpreted as {full_pattern}. To refer to another member's output, prefix it with that"
             " member's name."
         )
     print_warnings(warnings, strict=strict)
     signed = sign_transition(
-        author, kind, whole, purpose=purpose, tier_to=tier_to, days=days, to=bytes.fromhex(to) or None
+        identity,
+        kind,
+        full_pattern,
+        purpose=purpose,
+        tier_to=tier_to,
+        days=days,
+        to=bytes.fromhex(to) or None,
     )
-    what = {
+    action = {
         "release": "waives its consent right over",
         "trust": f"allows its data to be processed at trust tier {tier_to} for",
         "cross": (
@@ -131,8 +139,10 @@ def publish_transition(
             " without its vote, as part of"
         ),
     }[kind]
-    sentence = f"{author.member} {what} {whole}" + (f", when created for {purpose}." if purpose else ".")
-    deliver_and_report(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)
+    message = f"{identity.member} {action} {full_pattern}" + (
+        f", when created for {purpose}." if purpose else "."
+    )
+    deliver_and_report(signing, signed, out, message, as_json=at.as_json, warnings=warnings)
 
 
 @register_command(
@@ -140,7 +150,7 @@ def publish_transition(
     "list",
     "comity transition list",
     "comity transition list --json",
-    in_each=True,
+    per_coalition=True,
     option_help={
         "outcome": (
             "Only show entries with this status: `active`, `not yet valid`, `expired`, `revoked`, or"
@@ -192,24 +202,26 @@ def withdraw_transition(
     from comity.node.client import NodeError
     from comity.node.signing.credentials import sign_revocation
 
-    hand, warnings = at.load_signing_context().with_record_coalition(named), list[str]()
+    signing, warnings = at.load_signing_context().with_record_coalition(named), list[str]()
     signed = sign_revocation(
-        hand, named, "withdrawn", organization_key=at.organization_key, kinds=("transition",)
+        signing, named, "withdrawn", organization_key=at.organization_key, kinds=("transition",)
     )
-    taken = signed.header.subject[0].hex()
+    withdrawn_id = signed.header.subject[0].hex()
     with contextlib.suppress(NodeError):
-        rows = hand.create_reader_client().list_transitions()
-        if any((row["transition"], row["state"]) == (taken, "revoked") for row in rows):
-            warnings.append(f"{shorten_id(taken)} has already been withdrawn, so this has no effect.")
+        rows = signing.create_reader_client().list_transitions()
+        if any((row["transition"], row["state"]) == (withdrawn_id, "revoked") for row in rows):
+            warnings.append(f"{shorten_id(withdrawn_id)} has already been withdrawn, so this has no effect.")
         # A renewal leaves the earlier record in force until its end.
-        terms = itemgetter("member", "type", "asset", "purpose", "tier_to")
-        same = {terms(row) for row in rows if row["transition"] == taken}
-        for row in (row for row in rows if terms(row) in same and row["transition"] != taken):
+        get_scope = itemgetter("member", "type", "asset", "purpose", "tier_to")
+        withdrawn_scopes = {get_scope(row) for row in rows if row["transition"] == withdrawn_id}
+        for row in (
+            row for row in rows if get_scope(row) in withdrawn_scopes and row["transition"] != withdrawn_id
+        ):
             if row["state"] == "in force":
                 warnings.append(
                     "Another transition for the same outputs is still active. To withdraw it too, run:"
                     f" comity transition withdraw {row['transition'][:16]}"
                 )
     print_warnings(warnings, strict=False)
-    sentence = f"{signed.header.member} withdrew {shorten_id(taken)}."
-    deliver_and_report(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)
+    message = f"{signed.header.member} withdrew {shorten_id(withdrawn_id)}."
+    deliver_and_report(signing, signed, out, message, as_json=at.as_json, warnings=warnings)

@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
 app = create_command_group()
 
-ENTRY_POINTS: Final = "comity.adoption"
-_CONTENT: Final = {True: "with a content hash", False: "without a content hash"}
+ENTRY_POINT_GROUP: Final = "comity.adoption"
+_CONTENT_HASH_LABELS: Final = {True: "with a content hash", False: "without a content hash"}
 
 
 @register_command(
@@ -77,19 +77,19 @@ def adopt(
         raise ConfigError(
             "Specify the project with either --file definitions.py or --module package.definitions."
         )
-    hand = at.load_signing_context()
-    hand.require_node_directory()
-    wish: dict[str, Any] = {
-        "home": str(hand.home.path),
+    signing = at.load_signing_context()
+    signing.require_node_directory()
+    options: dict[str, Any] = {
+        "home": str(signing.home.path),
         "select": select,
         "file": str(file.resolve()) if file is not None else "",
         "module": module,
         "search": [str(Path.cwd())],
         "purpose": purpose,
-        "credential": hand.resolve_record_id(credential, "credential") if credential else "",
+        "credential": signing.resolve_record_id(credential, "credential") if credential else "",
         "wait_s": float(wait),
     }
-    report = _load_adoption_entry_point()(wish, print_to_stderr)
+    report = _load_adoption_entry_point()(options, print_to_stderr)
     print_output(report, at.as_json, lambda out: _print_adoption_report(out, report))
     if report["outcome"] in ("defer", "held"):
         raise typer.Exit(DEFERRED)
@@ -101,20 +101,25 @@ def _load_adoption_entry_point() -> Callable[[dict[str, Any], Callable[[str], No
     """Load the bridge's adoption by its entry point, because the node must not import Dagster."""
     from importlib.metadata import entry_points
 
-    entries = list(entry_points(group=ENTRY_POINTS))
+    entries = list(entry_points(group=ENTRY_POINT_GROUP))
     if not entries or find_spec("dagster") is None:
         raise ConfigError(
             "This command requires Dagster, which is not installed. Install the `dagster` extra from the"
             " same source as Comity:",
             command="pip install '/path/to/comity[dagster]'",
         )
-    program: Callable[[dict[str, Any], Callable[[str], None]], AdoptionReport] = entries[0].load()
-    return program
+    run_adoption: Callable[[dict[str, Any], Callable[[str], None]], AdoptionReport] = entries[0].load()
+    return run_adoption
 
 
 def _print_adoption_report(out: Console, report: AdoptionReport) -> None:
     rows = [
-        (escape_inline(row["asset"]), row["partitions"], "adopted", _CONTENT[row["content"] == "bound"])
+        (
+            escape_inline(row["asset"]),
+            row["partitions"],
+            "adopted",
+            _CONTENT_HASH_LABELS[row["content"] == "bound"],
+        )
         for row in report["adopted"]
     ]
     rows += [

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 app = create_command_group()
 
-LOOK_EVERY_S: Final = 0.2
+POLL_INTERVAL_S: Final = 0.2
 """Seconds between two checks whether a process has ended."""
 
 KeepOption = Annotated[
@@ -120,11 +120,11 @@ def dev(
 
     With --json, the command prints one line when it is ready and another when it exits.
     """
-    began = time.time()
+    started_at = time.time()
     from comity.node.dev.folder import prepare_dev_folder
 
     work = _parse_project_options(dagster, once, materialize, partition, port, unbound)
-    _DevSession(prepare_dev_folder(keep), work, as_json, began).run()
+    _DevSession(prepare_dev_folder(keep), work, as_json, started_at).run()
 
 
 def _parse_project_options(
@@ -147,15 +147,15 @@ def _parse_project_options(
         return None
     if once and materialize:
         raise ConfigError("--once and --materialize cannot be used together.")
-    runs = bool(once or materialize)
-    if partition and not runs:
+    is_single_run = bool(once or materialize)
+    if partition and not is_single_run:
         raise ConfigError("--partition requires --once or --materialize.")
     project = find_project(dagster)
-    if not runs:
+    if not is_single_run:
         require_free_port(port, "use --port to choose a different port")
-    require_dagster_packages(webserver=not runs)
+    require_dagster_packages(webserver=not is_single_run)
     run = {"job": once, "select": materialize or "*", "partition": partition}
-    return ProjectOptions(project, run if runs else None, port, unbound)
+    return ProjectOptions(project, run if is_single_run else None, port, unbound)
 
 
 @dataclass
@@ -165,8 +165,8 @@ class _DevSession:
     folder: DevFolder
     work: ProjectOptions | None
     as_json: bool
-    began: float
-    program: ChildProcess | None = None
+    started_at: float
+    project_process: ChildProcess | None = None
     """The program that loads the project, and runs it once if that is asked for."""
 
     @property
@@ -179,31 +179,33 @@ class _DevSession:
 
         install_interrupt_handlers()
         processes = DevProcesses(self.folder)
-        resumed, ready = self.folder.mark.exists(), False
-        end: dict[str, Any] = {"reason": "failed"}
+        resumed, ready = self.folder.marker_file.exists(), False
+        exit_info: dict[str, Any] = {"reason": "failed"}
         try:
             setup = self._start_coalition(processes, resumed=resumed)
             ready = True
             print_output(
                 setup, self.as_json, lambda out: _print_ready_message(out, setup, runs=self.is_single_run)
             )
-            end = self._run_or_wait(processes)
+            exit_info = self._run_or_wait(processes)
         except KeyboardInterrupt:
-            end = {"reason": "interrupted"}
+            exit_info = {"reason": "interrupted"}
         finally:
             ignore_interrupts()
             if processes.nodes:
                 self._print_progress("Stopping the nodes.")
             processes.stop_all()
-            kept = self.folder.kept and (ready or resumed)
-            if not kept:
+            keep_folder = self.folder.kept and (ready or resumed)
+            if not keep_folder:
                 self.folder.clear()
-        end |= {"ended": True, "folder": str(self.folder.path), "kept": kept}
-        print_output(end, self.as_json, lambda out: _print_exit_summary(out, end, runs=self.is_single_run))
-        if end["reason"] == "interrupted":
+        exit_info |= {"ended": True, "folder": str(self.folder.path), "kept": keep_folder}
+        print_output(
+            exit_info, self.as_json, lambda out: _print_exit_summary(out, exit_info, runs=self.is_single_run)
+        )
+        if exit_info["reason"] == "interrupted":
             if self.is_single_run or not ready:
                 raise typer.Exit(INTERRUPTED)
-        elif not end.get("run", {}).get("success"):
+        elif not exit_info.get("run", {}).get("success"):
             raise typer.Exit(NEGATIVE)
 
     def _start_coalition(self, processes: DevProcesses, *, resumed: bool) -> dict[str, Any]:
@@ -228,7 +230,7 @@ class _DevSession:
             require_resumable(folder)
         folder.create_directories()
         if self.work is not None:
-            self.program = start_project_process(processes, self.work)
+            self.project_process = start_project_process(processes, self.work)
             self._print_progress("Loading the project")
         if resumed:
             file = read_coalition_file(folder.coalition)
@@ -236,10 +238,10 @@ class _DevSession:
             self._print_progress(f"Creating a disposable three-member coalition in {folder.path}")
             file = create_dev_coalition(folder)
         # A mistake in the project, or in what is to be made of it, is told before any node starts.
-        project = read_program_response(self.program) if self.program is not None else None
+        project = read_program_response(self.project_process) if self.project_process is not None else None
         if project is not None and not self.as_json:
-            in_danger = warn_about_real_stores(Console(), project)
-            if in_danger and self.is_single_run and sys.stdin.isatty():
+            overwrites_real_data = warn_about_real_stores(Console(), project)
+            if overwrites_real_data and self.is_single_run and sys.stdin.isatty():
                 typer.confirm("Continue?", abort=True)
         self._print_progress("Starting three nodes")
         processes.start_nodes()
@@ -264,41 +266,43 @@ class _DevSession:
             ],
         }
         if self.work is None:
-            answer = materialize_first_asset(folder)
-            setup["first"] = {"asset": FIRST_ASSET, "intent": answer.intent, "outcome": answer.outcome}
+            response = materialize_first_asset(folder)
+            setup["first"] = {"asset": FIRST_ASSET, "intent": response.intent, "outcome": response.outcome}
         else:
             setup["project"] = project
             setup["unbound"] = self.work.unbound
             if not self.is_single_run:
                 setup["webserver"] = start_webserver(processes, self.work.port)
-        write_file(folder.mark, (format_safe_json({"realm": REALM, "coalition": coalition}) + "\n").encode())
-        setup["seconds"] = round(time.time() - self.began, 1)
+        write_file(
+            folder.marker_file, (format_safe_json({"realm": REALM, "coalition": coalition}) + "\n").encode()
+        )
+        setup["seconds"] = round(time.time() - self.started_at, 1)
         return setup
 
     def _run_or_wait(self, processes: DevProcesses) -> dict[str, Any]:
         """Run the project once, or wait until something ends the command."""
         from comity.node.dev.dagster_processes import RUN_S_MAX, read_program_response
-        from comity.node.dev.lifeline import END_S
+        from comity.node.dev.lifeline import GRACE_PERIOD_S
 
-        if self.is_single_run and self.program is not None:
-            self.program.write_line("go")
-            run = read_program_response(self.program, RUN_S_MAX)
+        if self.is_single_run and self.project_process is not None:
+            self.project_process.write_line("go")
+            run = read_program_response(self.project_process, RUN_S_MAX)
             # The project may have something to do at its exit.
-            self.program.wait_or_kill(time.monotonic() + END_S)
+            self.project_process.wait_or_kill(time.monotonic() + GRACE_PERIOD_S)
             written = [row for row in run["outcomes"] if row["outcome"] in ("execute", "restrict")]
             at = min((float(row["at"]) for row in written if row["at"]), default=0.0)
-            run["first_made_s"] = round(at - self.began, 1) if at else None
+            run["first_made_s"] = round(at - self.started_at, 1) if at else None
             return {"reason": "done", "run": run}
-        gone: set[str] = set()
+        exited_members: set[str] = set()
         while True:
-            time.sleep(LOOK_EVERY_S)
+            time.sleep(POLL_INTERVAL_S)
             for child in processes.others:
                 # The program that loaded the project has done its work.
                 if child.process.poll() is not None and child.name.endswith("webserver"):
                     return {"reason": f"{child.name} exited", "log": str(child.log)}
             for member, child in processes.nodes.items():
-                if member not in gone and child.process.poll() is not None:
-                    gone.add(member)
+                if member not in exited_members and child.process.poll() is not None:
+                    exited_members.add(member)
                     home = next(e.home.path for e in self.folder.members if e.member == member)
                     self._print_progress(
                         f"{child.name} exited. To restart it, run: comity node start --home {home}"
@@ -358,11 +362,11 @@ def _print_suggested_commands(out: Console, setup: dict[str, Any]) -> None:
     )
     out.print("Try these commands in another terminal:")
     out.print(f"  export COMITY_HOME={quote_for_shell(setup['members'][0]['home'])}")
-    for typed, why in lines:
-        out.print(f"  {typed}", f"      {why}")
+    for command_line, explanation in lines:
+        out.print(f"  {command_line}", f"      {explanation}")
     out.print(f"The rules are in {setup['folder']}/site. See docs/dev.md for next steps.")
-    end = "keep the directory" if setup["kept"] else "delete the directory"
-    out.print(f"Press Ctrl-C to stop the nodes and {end}.")
+    cleanup_action = "keep the directory" if setup["kept"] else "delete the directory"
+    out.print(f"Press Ctrl-C to stop the nodes and {cleanup_action}.")
 
 
 def warn_about_real_stores(out: Console, project: Any) -> bool:
@@ -405,29 +409,31 @@ def _print_project_summary(out: Console, project: Any) -> None:
             "  A real coalition refuses such inputs if its policy covers them. See docs/dev.md for how to"
             " handle this.",
         )
-    loose = [row for row in assets if row["unbound"]]
-    for asset in loose:
+    unbound_assets = [row for row in assets if row["unbound"]]
+    for asset in unbound_assets:
         out.print(f"  {asset['asset']}: {asset['unbound']}")
-    if loose:
+    if unbound_assets:
         out.print(
             "  The records for these assets have no content hash. See docs/stores.md for how to declare"
             " where an asset's data is stored, such as a file or a comity.Table."
         )
 
 
-def _print_exit_summary(out: Console, end: dict[str, Any], *, runs: bool) -> None:
+def _print_exit_summary(out: Console, exit_info: dict[str, Any], *, runs: bool) -> None:
     """Print why `comity dev` ended, and the result of its single run, if it has one."""
-    if "run" in end:
-        _print_run_result(out, end["run"], end["folder"] if end["kept"] else "")
-    elif end["reason"] != "interrupted":
-        out.print(f"Stopped unexpectedly: {end['reason']}.")
+    if "run" in exit_info:
+        _print_run_result(out, exit_info["run"], exit_info["folder"] if exit_info["kept"] else "")
+    elif exit_info["reason"] != "interrupted":
+        out.print(f"Stopped unexpectedly: {exit_info['reason']}.")
     elif runs:
         out.print("Interrupted before the run finished.")
-    if end["kept"]:
-        out.print(f"Kept {end['folder']}. To resume, run:", f"  comity dev --keep {end['folder']}")
+    if exit_info["kept"]:
+        out.print(
+            f"Kept {exit_info['folder']}. To resume, run:", f"  comity dev --keep {exit_info['folder']}"
+        )
 
 
-def _print_run_result(out: Console, run: Any, kept: str) -> None:
+def _print_run_result(out: Console, run: Any, kept_folder: str) -> None:
     print_table(
         out,
         ("ASSETS", "PARTITION", "OUTCOME", "CONTENT", "INTENT"),
@@ -453,7 +459,7 @@ def _print_run_result(out: Console, run: Any, kept: str) -> None:
             " started."
         )
     out.print(f"The run {'succeeded' if run['success'] else 'failed'}: {run['run']}")
-    if not kept:
+    if not kept_folder:
         out.print(
             "The temporary directory and its files were deleted. To keep them next time, use --keep DIR."
         )

@@ -39,14 +39,14 @@ if TYPE_CHECKING:
 
 INTENT_BYTES_MAX: Final = 262_144
 """An intent file: some hundred lines."""
-ENTRY_POINTS: Final = "comity.process"
-PACKAGES: Final = frozenset({"pandas", "pyarrow"})
+ENTRY_POINT_GROUP: Final = "comity.process"
+REQUIRED_PACKAGES: Final = frozenset({"pandas", "pyarrow"})
 """Packages that read tables back. The extra `tables` installs them."""
 
 ProcessRunner: TypeAlias = Callable[["TomlDocument", Callable[[str], None]], "ExecReport"]
 """Runs a process, and returns its report. It takes an intent file, and a function that shows what it waits for."""
 
-_STATUSES: Final = (
+_EXIT_STATUS_HELP: Final = (
     f"[bold]Exit status:[/bold] If Comity does not start your command, it exits with status {NEGATIVE} if the"
     f" step was refused, {USAGE} if an option, file, or setting is invalid, {UNREACHABLE} if the node is"
     f" unreachable, or {DEFERRED} if the decision is still pending."
@@ -67,7 +67,7 @@ _OUTPUT_LABELS: Final = {
     "exec",
     "comity exec --intent release.toml -- Rscript release.R",
     "comity exec --intent release.toml --wait 600 --json -- ./release.sh all",
-    statuses=_STATUSES,
+    statuses=_EXIT_STATUS_HELP,
 )
 def exec_process(
     at: CommonOptions,
@@ -125,9 +125,9 @@ def exec_process(
     pending.
     """
     document = _read_intent_file(intent, command, wait, run, credential, ticket, at)
-    process = _load_process_runner()
+    run_process = _load_process_runner()
     _warn_if_purpose_unknown(document.values)
-    report = process(document, print_to_stderr)
+    report = run_process(document, print_to_stderr)
     if at.as_json:
         print_json(report)
     else:
@@ -151,11 +151,11 @@ def _read_intent_file(
 
     document = read_toml(intent, INTENT_BYTES_MAX)
     # A worker has no home: the variables that it has instead are read when the node is asked.
-    hand = at.load_signing_context() if at.home is not None or read_worker_access() is None else None
-    if hand is not None:
-        hand.require_node_directory()
+    signing = at.load_signing_context() if at.home is not None or read_worker_access() is None else None
+    if signing is not None:
+        signing.require_node_directory()
     options = {
-        "home": str(hand.home.path) if hand is not None else "",
+        "home": str(signing.home.path) if signing is not None else "",
         "folder": str(intent.resolve().parent),
         "run": run or uuid.uuid4().hex,
         "command": command,
@@ -166,7 +166,7 @@ def _read_intent_file(
         options["ticket"] = base64.b64encode(read_file(ticket, RECORD_BYTES_MAX)[0]).decode("ascii")
     if credential:
         options["credential"] = (
-            hand.resolve_record_id(credential, "credential") if hand is not None else credential
+            signing.resolve_record_id(credential, "credential") if signing is not None else credential
         )
     repeated = sorted(options.keys() & document.values.keys() - {"credential"})
     if repeated:
@@ -190,20 +190,20 @@ def _warn_if_purpose_unknown(values: Mapping[str, Any]) -> None:
 def _load_process_runner() -> ProcessRunner:
     from importlib.metadata import entry_points
 
-    entries = list(entry_points(group=ENTRY_POINTS))
-    missing = sorted(name for name in PACKAGES if find_spec(name) is None)
+    entries = list(entry_points(group=ENTRY_POINT_GROUP))
+    missing = sorted(name for name in REQUIRED_PACKAGES if find_spec(name) is None)
     if not entries or missing:
-        what = missing[0] if missing else "Comity's file storage support"
+        missing_name = missing[0] if missing else "Comity's file storage support"
         raise ConfigError(
-            f"This command requires the `tables` extra, but {what} is not installed. Install the extra from"
+            f"This command requires the `tables` extra, but {missing_name} is not installed. Install the extra from"
             " the same source as Comity:",
             command="pip install '/path/to/comity[tables]'",
         )
-    process: ProcessRunner = entries[0].load()
-    return process
+    run_process: ProcessRunner = entries[0].load()
+    return run_process
 
 
-_AS_WANTED: Final = frozenset({"promoted", "kept_apart", "taken_away", "ungoverned"})
+_SUCCESSFUL_OUTPUT_STATES: Final = frozenset({"promoted", "kept_apart", "taken_away", "ungoverned"})
 """The results of outputs if nothing is wrong."""
 
 
@@ -218,7 +218,7 @@ def _compute_exit_status(report: ExecReport) -> int:
     if report["status"]:
         return int(report["status"])
     results = [output["became"] for output in report["outputs"].values()]
-    return 0 if _AS_WANTED.issuperset(results) else NEGATIVE
+    return 0 if _SUCCESSFUL_OUTPUT_STATES.issuperset(results) else NEGATIVE
 
 
 def _print_exec_report(report: ExecReport) -> None:
@@ -255,14 +255,14 @@ def _print_exec_report(report: ExecReport) -> None:
 def _print_output_results(report: ExecReport, intent: str) -> None:
 
     for name, output in report["outputs"].items():
-        became = _OUTPUT_LABELS.get(output["became"], output["became"])
+        state_label = _OUTPUT_LABELS.get(output["became"], output["became"])
         record = f" (record {shorten_id(output['actuation'])})" if output["actuation"] else ""
         if output["became"] == "taken_away":
             print_to_stderr(
                 f"{name}: dry run verified and discarded{record}; {output['file']} is unchanged{intent}"
             )
         else:
-            print_to_stderr(f"{name}: {became}{record}, {output['file']}{intent}")
+            print_to_stderr(f"{name}: {state_label}{record}, {output['file']}{intent}")
         for change in output["changes"]:
             print_to_stderr(f"  {change}")
         for cause in output["causes"]:

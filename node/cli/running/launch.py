@@ -30,14 +30,20 @@ if TYPE_CHECKING:
 
 app = create_command_group()
 
-POLL_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 CONFIG_BYTES_MAX: Final = 1_048_576
 HEADERS_VARIABLE: Final = "COMITY_DAGSTER_HEADERS"
 """Environment variable: HTTP headers for `comity launch` to send to the Dagster webserver, with one `NAME: VALUE` pair
 per line."""
 _PARTITION_TAGS: Final = frozenset({"dagster/partition", "dagster/asset_partition_range_start"})
 """Dagster's own tags. If `--tag` sets one of them, it says which partitions are made."""
-_SHOWN: Final = ("comity/outcome", "comity/hold", "comity/needs", "comity/reason", "comity/narrowed_to")
+_DISPLAYED_TAGS: Final = (
+    "comity/outcome",
+    "comity/hold",
+    "comity/needs",
+    "comity/reason",
+    "comity/narrowed_to",
+)
 
 
 JobArgument = Annotated[
@@ -170,40 +176,48 @@ def launch(  # options of a command
             " PATTERN."
         )
     tags = _parse_tags(tag or [])
-    hand = at.load_signing_context(passphrase_file)
-    held, *others = load_credentials_for_run(hand, credential)
-    holder = hand.load_holder_identity(key, held)
+    signing = at.load_signing_context(passphrase_file)
+    primary_credential, *other_credentials = load_credentials_for_run(signing, credential)
+    holder = signing.load_holder_identity(key, primary_credential)
     partitions = (partition,) if partition else ()
-    words = TicketOptions("", job, patterns, partitions, purpose, minutes, hand.read_member_domains())
-    warnings = find_ticket_scope_problems(decode_credential_body(held), words, holder.member)
+    ticket_options = TicketOptions(
+        "", job, patterns, partitions, purpose, minutes, signing.read_member_domains()
+    )
+    warnings = find_ticket_scope_problems(
+        decode_credential_body(primary_credential), ticket_options, holder.member
+    )
     print_warnings(warnings, strict=strict)
     webserver = Webserver(url, _parse_headers(header or []))
-    place = webserver.find(job, location, repository)
+    job_location = webserver.find(job, location, repository)
     if not _PARTITION_TAGS & tags.keys():
-        webserver.require_partition(place, partition, select or ())
-    ticket = sign_launch_ticket(holder, words)
-    further = (sign_launch_ticket(switch_credential(holder, other), words) for other in others)
-    tags |= build_ticket_tags(b"".join(record.to_bytes() for record in (ticket, *further)))
-    run = webserver.launch(Launch(place, tuple(select or ()), partition, _read_run_config(config), tags))
+        webserver.require_partition(job_location, partition, select or ())
+    ticket = sign_launch_ticket(holder, ticket_options)
+    additional_tickets = (
+        sign_launch_ticket(switch_credential(holder, other), ticket_options) for other in other_credentials
+    )
+    tags |= build_ticket_tags(b"".join(record.to_bytes() for record in (ticket, *additional_tickets)))
+    run = webserver.launch(
+        Launch(job_location, tuple(select or ()), partition, _read_run_config(config), tags)
+    )
     state = _wait_for_run(webserver, run, wait)
     _print_run_state(state, url, {"ticket": ticket.id.hex(), "warnings": warnings}, as_json=at.as_json)
     if wait and state.status != "SUCCESS":
         raise typer.Exit(NEGATIVE if state.ended else DEFERRED)
 
 
-def _print_run_state(state: RunState, url: str, more: dict[str, Any], *, as_json: bool) -> None:
-    tags = {name: state.tags[name] for name in _SHOWN if name in state.tags}
-    where = f"{url.rstrip('/')}/runs/{state.run}"
-    value = {"run": state.run, "url": where, "status": state.status, "tags": tags, **more}
+def _print_run_state(state: RunState, url: str, extra_fields: dict[str, Any], *, as_json: bool) -> None:
+    tags = {name: state.tags[name] for name in _DISPLAYED_TAGS if name in state.tags}
+    run_url = f"{url.rstrip('/')}/runs/{state.run}"
+    value = {"run": state.run, "url": run_url, "status": state.status, "tags": tags, **extra_fields}
     lines = [f"  {name.removeprefix('comity/')}: {text}" for name, text in tags.items()]
-    show_lines(value, as_json, f"Run {state.run} is {state.status}: {where}", *lines)
+    show_lines(value, as_json, f"Run {state.run} is {state.status}: {run_url}", *lines)
 
 
 def _wait_for_run(webserver: Webserver, run: str, wait_s: int) -> RunState:
     deadline = time.monotonic() + wait_s
     state = webserver.get_run_state(run)
     while not state.ended and time.monotonic() < deadline:
-        time.sleep(min(POLL_S, max(0.0, deadline - time.monotonic())))
+        time.sleep(min(POLL_INTERVAL_S, max(0.0, deadline - time.monotonic())))
         state = webserver.get_run_state(run)
     return state
 

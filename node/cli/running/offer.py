@@ -39,22 +39,22 @@ if TYPE_CHECKING:
         PooledQueryEntry,
     )
 
-SQL_SHOWN: Final = 80
-_RISK_OF_LEAVE: Final = (
+SQL_DISPLAY_LENGTH_MAX: Final = 80
+_RELEASE_WITHHELD_WARNING: Final = (
     "These aggregates were withheld because the requester could subtract them from an earlier response."
     " Doing so would reveal counts and sums for a few people, or even a single person."
 )
-_RISK_OF_LOSS: Final = (
+_HISTORY_LOSS_WARNING: Final = (
     "The node has lost its record of which rows contributed to its earlier responses. If a few people have"
     " been added or removed since one of those responses, the requester could learn their values by"
     " repeating the query."
 )
-_COST_OF_CHANGES: Final = (
+_TABLE_CHANGE_WARNING: Final = (
     "Aggregates from this table have already been sent. After adding a few rows or removing one person, the"
     " node may have to withhold half of the aggregates in a repeated query, or every mean. To avoid this,"
     " add rows in large batches and use --cut."
 )
-_STATES: Final = {
+_STATE_DESCRIPTIONS: Final = {
     "": "was not requested",
     "unanswered": "will be computed when the requester repeats the query",
     "waits": "is waiting",
@@ -273,12 +273,14 @@ def offer(
         columns = dict(_split_option("--column", "NAME=YOURS", "(.+?)=(.+)", text) for text in column or ())
         file, asset = _resolve_offer_source(source)
         values = _parse_value_mappings(value or [])
-        form = OfferRequest(
+        request = OfferRequest(
             name.lower() or _infer_table_name(at, source), file, asset, columns, values, without or []
         )
-        form = replace(form, cut=cut, encoding=encoding, time_zone=time_zone or _detect_local_time_zone())
-        strict = replace(form, least_group=least_group, approval=approval, askers=asker or [])
-        _create_offer(at, client, replace(strict, questions_per_day=per_day, days=days))
+        request = replace(
+            request, cut=cut, encoding=encoding, time_zone=time_zone or _detect_local_time_zone()
+        )
+        restricted_request = replace(request, least_group=least_group, approval=approval, askers=asker or [])
+        _create_offer(at, client, replace(restricted_request, questions_per_day=per_day, days=days))
     elif withdraw or accept_loss:
         _withdraw_or_accept_loss(at, client, withdraw.lower(), accept_loss.lower(), yes=yes)
     elif question:
@@ -313,17 +315,17 @@ def _find_own_offer(at: CommonOptions, name: str) -> OfferEntry | None:
     return next((entry for entry in entries if entry.site == member), None)
 
 
-def _list_dropped_restrictions(before: OfferEntry, now: OfferEntry) -> list[str]:
+def _list_dropped_restrictions(previous: OfferEntry, current: OfferEntry) -> list[str]:
     """The options by which an earlier offer was stricter."""
     options = [
-        f"--approval {quote_for_shell(name)}" for name in before.approvals if name not in now.approvals
+        f"--approval {quote_for_shell(name)}" for name in previous.approvals if name not in current.approvals
     ]
-    if before.least_group > now.least_group:
-        options.append(f"--min-group-size {before.least_group}")
-    if not now.askers:
-        options += (f"--requester {member}" for member in before.askers)
-    options += (f"--without {quote_for_shell(name)}" for name in before.lacks if name not in now.lacks)
-    return [*options, "--cut"] if before.cut and not now.cut else options
+    if previous.least_group > current.least_group:
+        options.append(f"--min-group-size {previous.least_group}")
+    if not current.askers:
+        options += (f"--requester {member}" for member in previous.askers)
+    options += (f"--without {quote_for_shell(name)}" for name in previous.lacks if name not in current.lacks)
+    return [*options, "--cut"] if previous.cut and not current.cut else options
 
 
 def _detect_local_time_zone() -> str:
@@ -340,10 +342,10 @@ def _detect_local_time_zone() -> str:
         return "UTC"
 
 
-def _split_option(name: str, form: str, pattern: str, text: str) -> tuple[str, str]:
+def _split_option(name: str, expected_format: str, pattern: str, text: str) -> tuple[str, str]:
     parts = re.fullmatch(pattern, text, re.DOTALL)
     if parts is None:
-        raise ConfigError(f"Invalid {name} {text}. Use the format {form}.")
+        raise ConfigError(f"Invalid {name} {text}. Use the format {expected_format}.")
     return parts[1], parts[2]
 
 
@@ -352,8 +354,8 @@ def _parse_value_mappings(texts: list[str]) -> dict[str, dict[str, str]]:
     for text in texts:
         name, pair = _split_option("--value", "NAME:YOURS=THEIRS, as in sex:F=female", "(.+?):(.*=.*)", text)
         # The sign in a value such as >=65 divides nothing.
-        own, agreed = _split_option("--value", "NAME:YOURS=THEIRS", "(.*?)(?<![<>])=(.*)", pair)
-        values.setdefault(name, {})[own] = agreed
+        local, shared = _split_option("--value", "NAME:YOURS=THEIRS", "(.*?)(?<![<>])=(.*)", pair)
+        values.setdefault(name, {})[local] = shared
     return values
 
 
@@ -368,18 +370,18 @@ def _resolve_offer_source(source: str) -> tuple[str, str]:
     return (str(path), "") if version is None else (str(path.resolve()), version.asset)
 
 
-def _create_offer(at: CommonOptions, client: NodeClient, form: OfferRequest) -> None:
+def _create_offer(at: CommonOptions, client: NodeClient, request: OfferRequest) -> None:
     from comity.node.client import NodeError, pool_client
 
-    before = _find_own_offer(at, form.table)
+    previous = _find_own_offer(at, request.table)
     with show_progress("reading the table", as_json=at.as_json):
         try:
-            offered = pool_client.offer_table(client, form)
+            offered = pool_client.offer_table(client, request)
         except NodeError as exc:
             if exc.code == "offer_refused":
                 raise _TableMismatchError(exc.code, exc.message, hint=exc.hint) from None
             raise
-    if before is not None and (dropped := _list_dropped_restrictions(before, offered.entry)):
+    if previous is not None and (dropped := _list_dropped_restrictions(previous, offered.entry)):
         print_warnings(
             [
                 (
@@ -390,13 +392,13 @@ def _create_offer(at: CommonOptions, client: NodeClient, form: OfferRequest) -> 
             strict=False,
         )
     lines = _describe_offer(offered)
-    if not form.asset:
+    if not request.asset:
         lines.append(
-            f"The node rereads the file whenever it changes. Your rules for the asset {form.table} apply to"
+            f"The node rereads the file whenever it changes. Your rules for the asset {request.table} apply to"
             " this file."
         )
     if offered.figures_held:
-        lines.append(_COST_OF_CHANGES)
+        lines.append(_TABLE_CHANGE_WARNING)
     show_lines(
         msgspec.to_builtins(offered), at.as_json, *lines, "To list incoming queries, run `comity offer`."
     )
@@ -433,26 +435,27 @@ def _describe_offer(offered: OwnOffer) -> list[str]:
     if offered.form is not None:
         lines += _describe_offer_options(offered.form)
     if offered.figures_held:
-        held = ", ".join(
-            f"{figures:,} {_AGGREGATE_LABELS.get(kind, kind)}"
-            for kind, figures in offered.figures_held.items()
+        history_summary = ", ".join(
+            f"{count:,} {_AGGREGATE_LABELS.get(kind, kind)}" for kind, count in offered.figures_held.items()
         )
         lines.append(
-            f"  The response history contains {held}. It can store up to {offered.figures_max:,} aggregates"
+            f"  The response history contains {history_summary}. It can store up to {offered.figures_max:,} aggregates"
             " of each kind."
         )
-    lines += [f"  {sentence}" for sentence in offered.assumptions]
+    lines += [f"  {assumption}" for assumption in offered.assumptions]
     return lines + [f"  Problem: {problem}" for problem in offered.problems]
 
 
-def _describe_offer_options(form: OfferRequest) -> list[str]:
-    options = [f"--column {quote_for_shell(f'{name}={own}')}" for name, own in form.columns.items()]
-    for name, values in form.values.items():
-        options += [f"--value {quote_for_shell(f'{name}:{own}={agreed}')}" for own, agreed in values.items()]
-    if form.encoding:
-        options.append(f"--encoding {quote_for_shell(form.encoding)}")
-    if form.questions_per_day:
-        options.append(f"--per-day {form.questions_per_day}")
+def _describe_offer_options(request: OfferRequest) -> list[str]:
+    options = [f"--column {quote_for_shell(f'{name}={local}')}" for name, local in request.columns.items()]
+    for name, values in request.values.items():
+        options += [
+            f"--value {quote_for_shell(f'{name}:{local}={shared}')}" for local, shared in values.items()
+        ]
+    if request.encoding:
+        options.append(f"--encoding {quote_for_shell(request.encoding)}")
+    if request.questions_per_day:
+        options.append(f"--per-day {request.questions_per_day}")
     return [f"  Other options: {' '.join(options)}"] if options else []
 
 
@@ -469,7 +472,7 @@ def _withdraw_or_accept_loss(
     from comity.node.client.pool_schemas import OfferChangeRequest
 
     if accept_loss and not yes:
-        _confirm_risk(at, _RISK_OF_LOSS)
+        _confirm_risk(at, _HISTORY_LOSS_WARNING)
     with show_progress("updating the offer", as_json=at.as_json):
         change = (
             OfferChangeRequest(withdraw, "withdraw")
@@ -493,7 +496,7 @@ def _print_offers_and_queries(at: CommonOptions, client: NodeClient, limit: int)
     with show_progress("checking the tables against their definitions", as_json=at.as_json):
         offers = pool_client.list_own_offers(client)
     newest = pool_client.list_queries(client, limit + 1)
-    questions, is_cut = newest[:limit], len(newest) > limit
+    queries, is_truncated = newest[:limit], len(newest) > limit
 
     def print_result(out: Console) -> None:
         lines = [line for offered in offers for line in _describe_offer(offered)]
@@ -509,121 +512,121 @@ def _print_offers_and_queries(at: CommonOptions, client: NodeClient, limit: int)
         )
         rows = (
             (
-                shorten_id(asked.question),
-                format_time_to_minute(asked.at),
-                asked.asker,
-                _format_response_state(asked),
-                _shorten_sql(asked.sql),
+                shorten_id(query.question),
+                format_time_to_minute(query.at),
+                query.asker,
+                _format_response_state(query),
+                _shorten_sql(query.sql),
             )
-            for asked in questions
+            for query in queries
         )
         print_table(
             out, ("QUERY", "RECEIVED", "REQUESTER", "RESPONSE", "SQL"), rows, "No queries have been received."
         )
-        if is_cut:
+        if is_truncated:
             out.print("Older queries are not shown. To see them, increase --limit.")
-        if questions:
+        if queries:
             out.print(
                 "To see what was sent for a query, or why nothing was, run `comity offer --show QUERY`."
             )
 
     print_output(
-        msgspec.to_builtins({"offers": offers, "questions": questions, "cut": is_cut}),
+        msgspec.to_builtins({"offers": offers, "questions": queries, "cut": is_truncated}),
         at.as_json,
         print_result,
     )
 
 
-def _format_response_state(asked: PooledQueryEntry) -> str:
-    label = _STATE_LABELS.get(asked.state, asked.state)
-    return f"sent; newer response: {label}" if asked.left and asked.state != "left" else label
+def _format_response_state(query: PooledQueryEntry) -> str:
+    label = _STATE_LABELS.get(query.state, query.state)
+    return f"sent; newer response: {label}" if query.left and query.state != "left" else label
 
 
 def _shorten_sql(sql: str) -> str:
     line = " ".join(sql.split())
-    return line if len(line) <= SQL_SHOWN else f"{line[:SQL_SHOWN]}..."
+    return line if len(line) <= SQL_DISPLAY_LENGTH_MAX else f"{line[:SQL_DISPLAY_LENGTH_MAX]}..."
 
 
-def _find_query_by_prefix(client: NodeClient, beginning: str) -> PooledQueryEntry:
+def _find_query_by_prefix(client: NodeClient, prefix: str) -> PooledQueryEntry:
     from comity.node.client import pool_client
 
-    entries = (
-        pool_client.list_queries(client, 2, beginning) if re.fullmatch("[0-9a-f]{1,64}", beginning) else []
-    )
+    entries = pool_client.list_queries(client, 2, prefix) if re.fullmatch("[0-9a-f]{1,64}", prefix) else []
     if len(entries) != 1:
         raise ConfigError(
-            f"{beginning} does not match exactly one query ID. To list the queries, run:",
+            f"{prefix} does not match exactly one query ID. To list the queries, run:",
             command="comity offer",
         )
     return entries[0]
 
 
-def _print_query_details(at: CommonOptions, client: NodeClient, asked: PooledQueryEntry) -> None:
+def _print_query_details(at: CommonOptions, client: NodeClient, query: PooledQueryEntry) -> None:
     from comity.node.client import NodeError, pool_client
     from comity.protocol.pooling.display_tables import DisplayTable
 
-    left: dict[str, DisplayTable | str] = {}
-    for version in asked.left:
+    sent_aggregates: dict[str, DisplayTable | str] = {}
+    for version in query.left:
         try:
-            left[version] = pool_client.get_aggregates(client, version)
+            sent_aggregates[version] = pool_client.get_aggregates(client, version)
         except NodeError as exc:
-            left[version] = exc.message
+            sent_aggregates[version] = exc.message
 
     def print_result(out: Console) -> None:
         out.print(
-            f"{asked.asker} queried {', '.join(asked.sites)} at {format_time_to_minute(asked.at)}, for {asked.purpose}:"
+            f"{query.asker} queried {', '.join(query.sites)} at {format_time_to_minute(query.at)}, for {query.purpose}:"
         )
-        out.print(*(VerbatimText(f"| {line}") for line in asked.sql.splitlines()))
-        reason = add_coalition_option(asked.reason, asked.coalition_name)
-        answer = (
+        out.print(*(VerbatimText(f"| {line}") for line in query.sql.splitlines()))
+        reason = add_coalition_option(query.reason, query.coalition_name)
+        response_label = (
             "An earlier response has been sent. A newer response"
-            if asked.left and asked.state != "left"
+            if query.left and query.state != "left"
             else "Your response"
         )
-        out.print(": ".join(filter(None, (f"{answer} {_STATES[asked.state]}", reason))))
-        for version, figures in left.items():
+        out.print(": ".join(filter(None, (f"{response_label} {_STATE_DESCRIPTIONS[query.state]}", reason))))
+        for version, aggregates in sent_aggregates.items():
             out.print("", f"Sent in version {shorten_id(version)}:")
-            if isinstance(figures, str):
-                out.print(f"The aggregates cannot be shown: {figures}")
+            if isinstance(aggregates, str):
+                out.print(f"The aggregates cannot be shown: {aggregates}")
             else:
-                rows = ([cell.text for cell in row] for row in figures.rows)
-                print_table(out, figures.headings, rows, "The response contains no groups.")
-        if asked.withheld:
+                rows = ([cell.text for cell in row] for row in aggregates.rows)
+                print_table(out, aggregates.headings, rows, "The response contains no groups.")
+        if query.withheld:
             out.print(
                 "",
-                f"In version {shorten_id(asked.answer)}, these aggregates are withheld or sent only as a range:",
+                f"In version {shorten_id(query.answer)}, these aggregates are withheld or sent only as a range:",
             )
-            print_table(out, ("GROUP", "AGGREGATE", "REASON"), asked.withheld, "")
+            print_table(out, ("GROUP", "AGGREGATE", "REASON"), query.withheld, "")
 
-    print_output(msgspec.to_builtins({"question": asked, "left": left}), at.as_json, print_result)
+    print_output(msgspec.to_builtins({"question": query, "left": sent_aggregates}), at.as_json, print_result)
 
 
 def _release_withheld_aggregates(
-    at: CommonOptions, asked: PooledQueryEntry, key: Path | None, credential: str, *, yes: bool
+    at: CommonOptions, query: PooledQueryEntry, key: Path | None, credential: str, *, yes: bool
 ) -> None:
     from comity.attestation.authority.authoring import NO_SALT
     from comity.node.signing.context import now
     from comity.protocol.bodies.execution import Observation
-    from comity.protocol.pooling.records import LET_GO, QUESTION_S_MAX
+    from comity.protocol.pooling.records import AGGREGATES_RELEASED, QUERY_OPEN_S_MAX
 
     if key is None or not credential:
         raise ConfigError(
             "--release-withheld requires the --key and --credential of a person who is allowed to approve responses."
         )
-    if not asked.answer:
+    if not query.answer:
         raise ConfigError("Your organization has no response to that query.")
     if not yes:
-        _confirm_risk(at, f"{asked.asker} submitted the query {_shorten_sql(asked.sql)!r}. {_RISK_OF_LEAVE}")
-    hand = replace(at, coalition=asked.coalition).load_signing_context()
-    body = Observation(NO_SALT, LET_GO, not_after=now() + QUESTION_S_MAX)
-    record = hand.load_holder_identity(key, hand.load_credential(credential)).create_record(
-        "observation", body, now(), subject=(bytes.fromhex(asked.answer),), outcome="approved"
+        _confirm_risk(
+            at, f"{query.asker} submitted the query {_shorten_sql(query.sql)!r}. {_RELEASE_WITHHELD_WARNING}"
+        )
+    signing = replace(at, coalition=query.coalition).load_signing_context()
+    body = Observation(NO_SALT, AGGREGATES_RELEASED, not_after=now() + QUERY_OPEN_S_MAX)
+    record = signing.load_holder_identity(key, signing.load_credential(credential)).create_record(
+        "observation", body, now(), subject=(bytes.fromhex(query.answer),), outcome="approved"
     )
-    hand.create_operator_client().submit_record(record.to_bytes())
+    signing.create_operator_client().submit_record(record.to_bytes())
     show_lines(
-        {"record": record.id.hex(), "question": asked.question},
+        {"record": record.id.hex(), "question": query.question},
         at.as_json,
-        f"Recorded your decision. When {asked.asker} repeats the query, this response will not be checked"
+        f"Recorded your decision. When {query.asker} repeats the query, this response will not be checked"
         " against earlier responses.",
         "The response still omits small groups, but the requester can now infer them by subtraction. This"
         " exception no longer applies if the table changes before then.",

@@ -10,7 +10,7 @@ import msgspec
 import typer
 
 from comity.node.cli.terminal.commands import create_command_group, register_command
-from comity.node.cli.terminal.errors import DEFERRED, STATUSES
+from comity.node.cli.terminal.errors import DEFERRED, EXIT_STATUS_HELP
 from comity.node.cli.terminal.formatting import format_time_to_minute, shorten_id
 from comity.node.cli.terminal.invocation import VerbatimText
 from comity.node.cli.terminal.options import (
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from comity.node.client.pool_schemas import CollectResponse, OfferedTable
     from comity.steps.pooling.requester import PoolOptions, PoolResult
 
-ROWS_SHOWN: Final = 200
+PRINTED_ROWS_MAX: Final = 200
 """Rows that are printed if the result also goes to a file."""
 
 app = create_command_group()
@@ -114,7 +114,7 @@ PartialOption = Annotated[
     'comity pool "SELECT ward, count(DISTINCT patient_id) AS patients, avg(days) FROM visits GROUP BY ALL"',
     'comity pool "SELECT sex, median(days) FROM visits GROUP BY sex" --out days.csv --proof days.proof',
     statuses=(
-        f"{STATUSES} The command exits with status {DEFERRED} if a site has not responded yet or a quorum is"
+        f"{EXIT_STATUS_HELP} The command exits with status {DEFERRED} if a site has not responded yet or a quorum is"
         " unavailable."
     ),
 )
@@ -180,14 +180,25 @@ def pool(
     _require_writable(out, proof, force=force)
     from comity.steps.pooling import requester
 
-    chosen = _split_comma_separated(sites)
-    sql, notes = requester.build_query_sql(client, sql, describe, by, _split_comma_separated(columns), chosen)
+    selected_sites = _split_comma_separated(sites)
+    sql, notes = requester.build_query_sql(
+        client, sql, describe, by, _split_comma_separated(columns), selected_sites
+    )
     if explain:
-        _explain_query(at, client, sql, chosen, notes)
+        _explain_query(at, client, sql, selected_sites, notes)
         return
-    place = requester.resolve_result_asset(asset, None)
+    destination = requester.resolve_result_asset(asset, None)
     request = requester.PoolOptions(
-        sql, chosen, partial, by_site, purpose, credential, wait, bool(proof), place, notes=notes
+        sql,
+        selected_sites,
+        partial,
+        by_site,
+        purpose,
+        credential,
+        wait,
+        bool(proof),
+        destination,
+        notes=notes,
     )
     _run_pooled_query(at, client, request, out, proof)
 
@@ -227,9 +238,9 @@ def _run_pooled_query(
     from comity.steps.pooling import requester
     from comity.steps.pooling.result_table import write_result
 
-    def print_site_response(site: str, answer: CollectResponse) -> None:
+    def print_site_response(site: str, response: CollectResponse) -> None:
         if not at.as_json:
-            print_to_stderr(requester.format_site_state(site, answer))
+            print_to_stderr(requester.format_site_state(site, response))
 
     try:
         outcome = requester.run_pooled_query(client, request, print_site_response)
@@ -268,7 +279,7 @@ def _run_pooled_query(
     print_output(
         _convert_result_to_dict(outcome),
         at.as_json,
-        lambda console: _print_pooled_result(console, outcome, lines, is_cut=out is not None),
+        lambda console: _print_pooled_result(console, outcome, lines, truncate=out is not None),
     )
 
 
@@ -284,7 +295,7 @@ def _convert_result_to_dict(outcome: PoolResult) -> dict[str, Any]:
     return {
         "question": outcome.question.question,
         "version": outcome.version,
-        "sites": {site: answer.state for site, answer in outcome.sites.items()},
+        "sites": {site: response.state for site, response in outcome.sites.items()},
         "cuts": outcome.cut_dates,
         "columns": outcome.result.table.column_names,
         # Decimals and dates become strings, and a number that is not finite becomes null.
@@ -293,9 +304,9 @@ def _convert_result_to_dict(outcome: PoolResult) -> dict[str, Any]:
     }
 
 
-def _print_pooled_result(out: Console, outcome: PoolResult, lines: list[str], *, is_cut: bool) -> None:
+def _print_pooled_result(out: Console, outcome: PoolResult, lines: list[str], *, truncate: bool) -> None:
     result = outcome.result
-    rows = result.texts[:ROWS_SHOWN] if is_cut else result.texts
+    rows = result.texts[:PRINTED_ROWS_MAX] if truncate else result.texts
     print_table(out, result.headings, rows, "The result has no rows.")
     if len(rows) < len(result.texts):
         out.print(f"and {len(result.texts) - len(rows):,} more rows")
@@ -303,7 +314,7 @@ def _print_pooled_result(out: Console, outcome: PoolResult, lines: list[str], *,
 
 
 def _explain_query(
-    at: CommonOptions, client: NodeClient, sql: str, chosen: list[str], notes: list[str]
+    at: CommonOptions, client: NodeClient, sql: str, selected_sites: list[str], notes: list[str]
 ) -> None:
     from comity.steps.pooling.compiler import format_site_sql
     from comity.steps.pooling.requester import compile_for_offered_table
@@ -311,14 +322,18 @@ def _explain_query(
     compiled, offered = compile_for_offered_table(client, sql)
     text, sites = format_site_sql(compiled.plan, compiled.terms), dict[str, str]()
     for offer in offered.offers:
-        lacked = ", ".join(name for name in compiled.plan.columns if name in offer.lacks)
-        reason = offer.ended or (lacked and f"it does not offer {lacked}")
+        missing_columns = ", ".join(name for name in compiled.plan.columns if name in offer.lacks)
+        reason = offer.ended or (missing_columns and f"it does not offer {missing_columns}")
         approval = f", after approval by {' and '.join(offer.approvals)}" if offer.approvals else ""
-        gives = f"would return aggregates that cover at least {offer.least_group} people{approval}"
-        sites[offer.site] = f"would decline: {reason}" if reason else gives
-    sites = {site: sites.get(site, "does not offer the table") for site in chosen or sites}
+        expected_response = (
+            f"would return aggregates that cover at least {offer.least_group} people{approval}"
+        )
+        sites[offer.site] = f"would decline: {reason}" if reason else expected_response
+    sites = {site: sites.get(site, "does not offer the table") for site in selected_sites or sites}
     lines = ["Each site would run:", *(VerbatimText(f"  {line}") for line in text.splitlines()), ""]
-    lines += [f"{site} {words}." for site, words in sites.items()] or ["No site offers the table yet."]
+    lines += [f"{site} {description}." for site, description in sites.items()] or [
+        "No site offers the table yet."
+    ]
     value = {"sql": text, "plan": msgspec.to_builtins(compiled.plan), "sites": sites}
     show_lines(value, at.as_json, *lines, *notes, "Nothing was sent.")
 
@@ -327,20 +342,20 @@ def _print_offered_tables(out: Console, tables: list[OfferedTable]) -> None:
     if not tables:
         out.print("No active policy defines a table for pooled queries. See docs/pool.md.")
     for offered in tables:
-        terms = offered.terms
+        definition = offered.terms
         out.print(
-            f"{terms.name}, in {offered.coalition_name}. Can be queried by:"
-            f" {', '.join(terms.askers) or 'all members'}."
+            f"{definition.name}, in {offered.coalition_name}. Can be queried by:"
+            f" {', '.join(definition.askers) or 'all members'}."
         )
-        columns = [(terms.person, "", "count(DISTINCT ...)", "")] if terms.person else []
-        for column in terms.columns:
+        columns = [(definition.person, "", "count(DISTINCT ...)", "")] if definition.person else []
+        for column in definition.columns:
             uses = ["group, filter"] if column.key else []
             uses += ["sum, mean, variance"] if column.measure else []
             uses += ["median, histogram"] if column.edges else []
             uses += [f"group and filter at thresholds {', '.join(column.cutoffs)}"] if column.cutoffs else []
             columns.append((column.name, column.type, ", ".join(uses), format_truncated_list(column.values)))
         print_table(out, ("COLUMN", "TYPE", "OPERATIONS", "VALUES"), columns, "")
-        if terms.person is None:
+        if definition.person is None:
             out.print("Each row represents one person.")
         out.print()
         offers = (

@@ -56,8 +56,8 @@ def start(
     from comity.node.signing.credentials import CredentialOptions, sign_credential
     from comity.node.signing.previews import build_preview_environment_name
 
-    hand, realm = at.load_signing_context(), build_preview_environment_name(name)
-    wish = CredentialOptions(
+    signing, realm = at.load_signing_context(), build_preview_environment_name(name)
+    options = CredentialOptions(
         subject=realm,
         kind="automation",
         classes=tuple(authority_class),
@@ -67,19 +67,26 @@ def start(
         realms=(realm,),
         hours=hours,
     )
-    hands = [hand] if at.coalition else list_coalition_contexts(hand)
+    signing_contexts = [signing] if at.coalition else list_coalition_contexts(signing)
     (record, body), *others = signed = [
-        sign_credential(h, wish, organization_key=at.organization_key) for h in hands
+        sign_credential(h, options, organization_key=at.organization_key) for h in signing_contexts
     ]
-    warnings = [text for here in hands for text in list_credential_warnings(here, body, named=bool(asset))]
+    warnings = [
+        text
+        for coalition_signing in signing_contexts
+        for text in list_credential_warnings(coalition_signing, body, named=bool(asset))
+    ]
     print_warnings(warnings, strict=False)
-    done, *_ = [here.deliver(credential, None) for here, (credential, _) in zip(hands, signed, strict=True)]
-    value = {"credential": record.id.hex(), "realm": realm, "not_after": body.not_after, **done}
+    result, *_ = [
+        coalition_signing.deliver(credential, None)
+        for coalition_signing, (credential, _) in zip(signing_contexts, signed, strict=True)
+    ]
+    value = {"credential": record.id.hex(), "realm": realm, "not_after": body.not_after, **result}
     lines = [
         f"{realm} is active until {format_time(body.not_after)}, using credential {shorten_id(record.id.hex())}."
     ]
     if others:
-        lines.append(f"  The preview has a credential in each of {len(hands)} coalitions.")
+        lines.append(f"  The preview has a credential in each of {len(signing_contexts)} coalitions.")
     lines.append(f"  To run in this preview, set COMITY_PREVIEW={name}.")
     show_lines(value | {"warnings": warnings}, at.as_json, *lines)
 
@@ -104,16 +111,26 @@ def accept(
     from comity.node.signing.previews import build_preview_environment_name, require_preview_passed
     from comity.node.signing.reference_values import list_publisher_warnings, sign_reference_values
 
-    hand, realm = at.load_signing_context(), build_preview_environment_name(name)
-    trial = require_preview_passed(hand, realm)
-    author = hand.load_organization_identity(at.organization_key, hand.read_coalition_id())
-    record = sign_reference_values(author, trial.distributions, [trial.code], days=days, seen=trial.versions)
-    done = hand.deliver(record, None)
-    warnings = list_publisher_warnings(hand, author.member)
+    signing, realm = at.load_signing_context(), build_preview_environment_name(name)
+    preview_result = require_preview_passed(signing, realm)
+    identity = signing.load_organization_identity(at.organization_key, signing.read_coalition_id())
+    record = sign_reference_values(
+        identity,
+        preview_result.distributions,
+        [preview_result.code],
+        days=days,
+        observed_versions=preview_result.versions,
+    )
+    result = signing.deliver(record, None)
+    warnings = list_publisher_warnings(signing, identity.member)
     print_warnings(warnings, strict=False)
-    value = {"code": trial.code, "assets": list(trial.assets), "warnings": warnings} | done
-    assets = ", ".join(trial.assets)
-    lines = [f"{realm} passed with code {shorten_id(trial.code)}, which materialized {assets}."]
+    value = {
+        "code": preview_result.code,
+        "assets": list(preview_result.assets),
+        "warnings": warnings,
+    } | result
+    assets = ", ".join(preview_result.assets)
+    lines = [f"{realm} passed with code {shorten_id(preview_result.code)}, which materialized {assets}."]
     if not warnings:
         lines.append(
             f"  Production permits for this code will reference record {shorten_id(record.id.hex())}."
@@ -146,41 +163,41 @@ def end(
     """
     from comity.node.signing import previews
 
-    hand, realm = at.load_signing_context(), previews.build_preview_environment_name(name)
-    left = previews.find_preview_contents(hand, realm, folder or ())
-    files, size = left.compute_size()
+    signing, realm = at.load_signing_context(), previews.build_preview_environment_name(name)
+    contents = previews.find_preview_contents(signing, realm, folder or ())
+    files, size = contents.compute_size()
     value: dict[str, Any] = {
         "realm": realm,
-        "credentials": list(left.credentials),
-        "workers": list(left.workers),
-        "intents": list(left.intents),
-        "folders": [str(path) for path in left.folders],
+        "credentials": list(contents.credentials),
+        "workers": list(contents.workers),
+        "intents": list(contents.intents),
+        "folders": [str(path) for path in contents.folders],
         "files": files,
         "bytes": size,
     }
     if not at.as_json:
-        _print_cleanup_plan(Console(), realm, left, files, size, named=bool(folder))
+        _print_cleanup_plan(Console(), realm, contents, files, size, named=bool(folder))
     if not yes and at.is_interactive:
         require_confirmation("End this preview?")
-    previews.tear_down_preview(hand, left, at.organization_key)
+    previews.tear_down_preview(signing, contents, at.organization_key)
     show_lines(value, at.as_json, f"Ended {realm}.")
 
 
 def _print_cleanup_plan(
-    out: Console, realm: str, left: PreviewContents, files: int, size: int, *, named: bool
+    out: Console, realm: str, contents: PreviewContents, files: int, size: int, *, named: bool
 ) -> None:
     out.print(f"Ending {realm} makes these changes:")
-    for credential in left.credentials:
+    for credential in contents.credentials:
         out.print(f"  revoke credential {shorten_id(credential)}")
-    for worker in left.workers:
+    for worker in contents.workers:
         out.print(f"  revoke the token for worker {worker}")
-    for intent in left.intents:
+    for intent in contents.intents:
         out.print(f"  withdraw intent {shorten_id(intent)}")
-    for folder in left.folders:
+    for folder in contents.folders:
         out.print(f"  delete {folder}")
-    if left.folders:
+    if contents.folders:
         out.print(f"  total: {format_count(files, 'file')}, {format_count(size, 'byte')}")
-    if not (left.credentials or left.workers or left.intents or left.folders):
+    if not (contents.credentials or contents.workers or contents.intents or contents.folders):
         out.print("  none: the preview has already been cleaned up, or was never started")
     if not named:
         out.print(

@@ -11,7 +11,7 @@ from comity.node.cli.terminal.commands import create_command_group, register_com
 from comity.node.cli.terminal.formatting import format_time_to_minute
 from comity.node.cli.terminal.options import CommonOptions, declare_argument, declare_flag, declare_option
 from comity.node.cli.terminal.output import show_lines
-from comity.node.messages.commands import NEED_COALITION, add_option_to_commands
+from comity.node.messages.commands import COMMANDS_NEEDING_COALITION, add_option_to_commands
 from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
@@ -85,9 +85,9 @@ def share(
     lines = [line for state in states for line in ("", *_format_share(state))][1:]
     if stop:
         lines.append("Partners keep any data that they have already fetched.")
-    nothing = ["You are not sharing any assets. To share one, run `comity share ASSET`."]
+    empty_message = ["You are not sharing any assets. To share one, run `comity share ASSET`."]
     incoming = [] if asset else list(_format_incoming(at.load_signing_context().home))
-    show_lines(msgspec.to_builtins(states), at.as_json, *lines or nothing, *incoming)
+    show_lines(msgspec.to_builtins(states), at.as_json, *lines or empty_message, *incoming)
 
 
 def _format_incoming(home: NodeDirectory) -> Iterator[str]:
@@ -144,18 +144,16 @@ def _format_share(state: ShareState) -> Iterator[str]:
         )
     else:
         yield "  This share does not restrict onward sharing. To restrict it, use --to."
-    yield from (f"  Missing: {sentence}" for sentence in state.missing)
+    yield from (f"  Missing: {message}" for message in state.missing)
     for recipient in state.recipients:
         yield f"  {recipient.member} {_format_last_fetch(recipient)}."
-        yield from (
-            f"    Missing: {_add_coalition_option(sentence, state)}" for sentence in recipient.missing
-        )
+        yield from (f"    Missing: {_add_coalition_option(message, state)}" for message in recipient.missing)
         yield from (f"    Warning: {warning}" for warning in recipient.warnings)
 
 
-def _add_coalition_option(sentence: str, state: ShareState) -> str:
+def _add_coalition_option(message: str, state: ShareState) -> str:
     return add_option_to_commands(
-        sentence, NEED_COALITION, "--coalition", lambda: quote_for_shell(state.coalition)
+        message, COMMANDS_NEEDING_COALITION, "--coalition", lambda: quote_for_shell(state.coalition)
     )
 
 

@@ -68,10 +68,10 @@ GROUPS: Final = {
 }
 """Each command with its line, which has to fit a terminal of 80 columns. Help and the manual keep this order."""
 
-FRONT: Final = GROUPS["Common commands"]
+COMMON_COMMANDS: Final = GROUPS["Common commands"]
 """The commands that `comity --help` shows."""
 
-_MEANT: Final = {
+_SYNONYMS: Final = {
     "anonymize filter generalize mask masking pseudonymize redact rule rules": (
         "policy template",
         "policy publish",
@@ -102,10 +102,10 @@ def suggest_commands(word: str, commands: Collection[str]) -> list[str]:
     """
     from difflib import get_close_matches
 
-    known: dict[str, list[str]] = {}
-    for words, meant in _MEANT.items():
-        known |= {synonym: list(meant) for synonym in words.split()}
+    commands_by_word: dict[str, list[str]] = {}
+    for synonyms, targets in _SYNONYMS.items():
+        commands_by_word |= {synonym: list(targets) for synonym in synonyms.split()}
     for command in commands:
-        known.setdefault(command.rpartition(" ")[2], []).append(command)
-    near = get_close_matches(word.lower(), known, n=1, cutoff=0.7)
-    return [f"comity {name}" for name in known[near[0]]] if near else []
+        commands_by_word.setdefault(command.rpartition(" ")[2], []).append(command)
+    matches = get_close_matches(word.lower(), commands_by_word, n=1, cutoff=0.7)
+    return [f"comity {name}" for name in commands_by_word[matches[0]]] if matches else []

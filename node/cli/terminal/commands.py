@@ -14,8 +14,8 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from comity.node.cli.terminal import invocation
-from comity.node.cli.terminal.command_list import FRONT, GROUPS, suggest_commands
-from comity.node.cli.terminal.errors import NEGATIVE, OK, STATUSES, USAGE, exit_with_error
+from comity.node.cli.terminal.command_list import COMMON_COMMANDS, GROUPS, suggest_commands
+from comity.node.cli.terminal.errors import EXIT_STATUS_HELP, NEGATIVE, OK, USAGE, exit_with_error
 from comity.node.cli.terminal.options import CommonOptions, ListOptions, SigningOptions
 from comity.node.cli.terminal.output import print_json
 from comity.node.messages.escaping import escape_invisible
@@ -23,7 +23,7 @@ from comity.protocol.errors import ComityError, ConfigError
 
 P = ParamSpec("P")
 HELP_ALL: Final = "comity.help_all"
-EXTRAS: Final = frozenset(
+NODE_EXTRA_PACKAGES: Final = frozenset(
     {"hypercorn", "libp2p", "multiaddr", "prometheus_client", "starlette", "structlog", "trio"}
 )
 """Packages of the extra `node` that Comity alone does not install."""
@@ -45,9 +45,9 @@ def register_command(
     group: typer.Typer,
     name: str,
     *examples: str,
-    statuses: str = STATUSES,
-    in_each: bool = False,
-    former: str = "",
+    statuses: str = EXIT_STATUS_HELP,
+    per_coalition: bool = False,
+    former_name: str = "",
     option_help: Mapping[str, str] | None = None,
 ) -> Callable[[Callable[P, None]], Callable[P, None]]:
     """Add a command to a group. Errors of the command become a message and an exit status.
@@ -59,14 +59,16 @@ def register_command(
         former: an earlier name of the command. It still works, but is not listed in help.
         option_help: command-specific help for shared options, keyed by the name of the field in `at`.
     """
-    listed = "\n\n".join(f"[cyan]{line}[/cyan]" for line in examples)
+    examples_text = "\n\n".join(f"[cyan]{line}[/cyan]" for line in examples)
 
     def decorate(function: Callable[P, None]) -> Callable[P, None]:
-        run = _wrap_command(_wrap_for_each_coalition(function) if in_each else function, option_help or {})
-        epilog = f"[bold]Examples[/bold]\n\n{listed}\n\n{statuses}"
+        run = _wrap_command(
+            _wrap_for_each_coalition(function) if per_coalition else function, option_help or {}
+        )
+        epilog = f"[bold]Examples[/bold]\n\n{examples_text}\n\n{statuses}"
         group.command(name, cls=_CommandWithAliases, epilog=epilog)(run)
-        if former:
-            group.command(former, cls=_CommandWithAliases, epilog=epilog, hidden=True)(run)
+        if former_name:
+            group.command(former_name, cls=_CommandWithAliases, epilog=epilog, hidden=True)(run)
         return run
 
     return decorate
@@ -86,25 +88,25 @@ class _CommandWithAliases(TyperCommand):
                 parameter.opts, parameter.secondary_opts = positive, negative
 
 
-def stub_unused_commands(group: typer.Typer, words: Sequence[str]) -> None:
+def stub_unused_commands(group: typer.Typer, argv: Sequence[str]) -> None:
     """Leave only the name and the help of the commands that a command line does not name.
 
     Typer would otherwise build the options of all commands at every start.
     """
-    for listed in group.registered_commands:
-        if listed.name not in (None, *words):
-            listed.help = listed.help or inspect.getdoc(listed.callback)
-            listed.callback = _fail_if_invoked
-    for below in group.registered_groups:
-        if below.typer_instance is not None:
-            stub_unused_commands(below.typer_instance, words)
+    for command_info in group.registered_commands:
+        if command_info.name not in (None, *argv):
+            command_info.help = command_info.help or inspect.getdoc(command_info.callback)
+            command_info.callback = _fail_if_invoked
+    for subgroup in group.registered_groups:
+        if subgroup.typer_instance is not None:
+            stub_unused_commands(subgroup.typer_instance, argv)
 
 
 def _fail_if_invoked() -> None:
     raise AssertionError("only a command specified on the command line can run")
 
 
-_SHARED: Final = {
+_SHARED_OPTIONS: Final = {
     options.__name__: (options, dict(inspect.signature(options, eval_str=True).parameters))
     for options in (CommonOptions, SigningOptions, ListOptions)
 }
@@ -134,30 +136,34 @@ class RootCommandGroup(TyperGroup):
         """Print the help, with each command in its group. A former name is in no group."""
         for title, group in GROUPS.items():
             for name, line in group.items():
-                listed: Any = self.commands[name]
-                listed.rich_help_panel, listed.short_help = title, line
-        shown = {name for group in GROUPS.values() for name in group} if ctx.meta.get(HELP_ALL) else FRONT
-        others = [listed for name, listed in self.commands.items() if name not in shown]
-        for listed in others:
-            listed.hidden = True
+                subcommand: Any = self.commands[name]
+                subcommand.rich_help_panel, subcommand.short_help = title, line
+        shown = (
+            {name for group in GROUPS.values() for name in group}
+            if ctx.meta.get(HELP_ALL)
+            else COMMON_COMMANDS
+        )
+        others = [subcommand for name, subcommand in self.commands.items() if name not in shown]
+        for subcommand in others:
+            subcommand.hidden = True
         try:
             super().format_help(ctx, formatter)
         finally:
-            for listed in others:
-                listed.hidden = False
+            for subcommand in others:
+                subcommand.hidden = False
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Find the command. If there is none of that name, the error names the commands that may be meant."""
         try:
             return super().resolve_command(ctx, args)
         except _USAGE_ERROR as exc:
-            below = [
+            subcommands = [
                 f"{group} {name}"
-                for group, listed in self.commands.items()
-                for name in getattr(listed, "commands", ())
+                for group, subgroup in self.commands.items()
+                for name in getattr(subgroup, "commands", ())
             ]
-            if meant := suggest_commands(args[0], [*self.commands, *below]):
-                exc.message = f"No such command {args[0]!r}. Did you mean {', '.join(meant)}?"
+            if suggestions := suggest_commands(args[0], [*self.commands, *subcommands]):
+                exc.message = f"No such command {args[0]!r}. Did you mean {', '.join(suggestions)}?"
             raise
 
     def main(
@@ -169,11 +175,11 @@ class RootCommandGroup(TyperGroup):
         windows_expand_args: bool = True,  # noqa: FBT001
         **extra: Any,
     ) -> Any:
-        words = list(sys.argv[1:] if args is None else args)
-        invocation.set_running_command(words)
+        argv = list(sys.argv[1:] if args is None else args)
+        invocation.set_running_command(argv)
         _hide_flag_metavars(self)
-        run = functools.partial(super().main, words, prog_name, complete_var)
-        if "--json" not in words or not standalone_mode:
+        run = functools.partial(super().main, argv, prog_name, complete_var)
+        if "--json" not in argv or not standalone_mode:
             return run(standalone_mode, windows_expand_args, **extra)
         status: Any = OK
         try:
@@ -200,11 +206,13 @@ def _describe_number_range(parameter: Any) -> str:
     """Say which numbers an option takes; empty if it takes no numbers."""
     # Earlier releases of Typer keep the limits in the parameter's type.
     limits = parameter if hasattr(parameter, "max") else getattr(parameter, "type", None)
-    least, most = getattr(limits, "min", None), getattr(limits, "max", None)
-    if least is None:
+    minimum, maximum = getattr(limits, "min", None), getattr(limits, "max", None)
+    if minimum is None:
         return ""
-    kind = "an integer" if isinstance(least, int) else "a number"
-    return f"expected {kind} " + (f"of at least {least}" if most is None else f"between {least} and {most}")
+    kind = "an integer" if isinstance(minimum, int) else "a number"
+    return f"expected {kind} " + (
+        f"of at least {minimum}" if maximum is None else f"between {minimum} and {maximum}"
+    )
 
 
 def _hide_flag_metavars(command: Any) -> None:
@@ -221,19 +229,19 @@ def _wrap_for_each_coalition(command: Callable[P, None]) -> Callable[P, None]:
     function: Callable[..., None] = command
 
     @functools.wraps(function)
-    def run_per_coalition(at: CommonOptions, **given: Any) -> None:
+    def run_per_coalition(at: CommonOptions, **kwargs: Any) -> None:
         if (
             at.as_json
             or at.coalition
-            or given.get("file")
-            or at.load_signing_context().home.undecided is None
+            or kwargs.get("file")
+            or at.load_signing_context().home.selection_error is None
         ):
-            function(at=at, **given)
+            function(at=at, **kwargs)
             return
         from comity.node.cli.terminal.each_coalition import run_for_each_coalition
 
         run_for_each_coalition(
-            at.load_signing_context().home, lambda name: function(at=replace(at, coalition=name), **given)
+            at.load_signing_context().home, lambda name: function(at=replace(at, coalition=name), **kwargs)
         )
 
     return cast("Callable[P, None]", run_per_coalition)
@@ -250,38 +258,40 @@ def _replace_help(parameter: inspect.Parameter, text: str) -> inspect.Parameter:
 def _wrap_command(command: Callable[P, None], option_help: Mapping[str, str]) -> Callable[P, None]:
     """Wrap a command: its errors become a message and an exit status, and its parameter `at` becomes options."""
     function: Callable[..., None] = command
-    none = (None, dict[str, inspect.Parameter]())
-    shared, options = _SHARED.get(str(function.__annotations__.get("at")), none)
+    no_shared_options = (None, dict[str, inspect.Parameter]())
+    options_class, options = _SHARED_OPTIONS.get(str(function.__annotations__.get("at")), no_shared_options)
     options = options | {name: _replace_help(options[name], text) for name, text in option_help.items()}
 
     @functools.wraps(function)
-    def run_command(**given: Any) -> None:
-        as_json = bool(given.get("as_json"))
-        if shared is not None:
-            given["at"] = shared(**{name: given.pop(name) for name in options})
+    def run_command(**kwargs: Any) -> None:
+        as_json = bool(kwargs.get("as_json"))
+        if options_class is not None:
+            kwargs["at"] = options_class(**{name: kwargs.pop(name) for name in options})
         try:
-            function(**given)
+            function(**kwargs)
         except ComityError as exc:
             exit_with_error(exc, as_json=as_json)
         except ModuleNotFoundError as exc:
             package = (exc.name or "").partition(".")[0]
-            if package not in EXTRAS:
+            if package not in NODE_EXTRA_PACKAGES:
                 raise
-            needed = f"This command requires the `node` extra (the {package} package is missing)"
-            mended = "Install it from the same source as Comity:"
+            problem = f"This command requires the `node` extra (the {package} package is missing)"
+            remedy = "Install it from the same source as Comity:"
             install = "pip install '/path/to/comity[node]'"
-            exit_with_error(ConfigError(f"{needed}. {mended}", command=install), as_json=as_json)
+            exit_with_error(ConfigError(f"{problem}. {remedy}", command=install), as_json=as_json)
         except BrokenPipeError:
             # The program that reads the output has closed it, as `head` does.
             sys.stderr.close()
             raise typer.Exit(OK) from None
         except OSError as exc:
             # Any command may meet a folder of another user or a full disk, wherever it reads or writes.
-            why = exc.strerror or str(exc)
-            exit_with_error(ConfigError(f"{exc.filename}: {why}" if exc.filename else why), as_json=as_json)
+            reason = exc.strerror or str(exc)
+            exit_with_error(
+                ConfigError(f"{exc.filename}: {reason}" if exc.filename else reason), as_json=as_json
+            )
 
     wrapper: Any = run_command
-    if shared is not None:
+    if options_class is not None:
         declared = inspect.signature(function, eval_str=True).parameters.values()
         parameters = [*(option for option in declared if option.name != "at"), *options.values()]
         wrapper.__signature__ = inspect.Signature(parameters)

@@ -11,7 +11,7 @@ from comity.node.cli.terminal.output import Console
 from comity.node.client import NotFoundError
 from comity.node.client.coalition_choice import filter_active_coalitions, get_coalition_label
 from comity.node.coalition.memberships import find_coalition_problems, list_all_coalitions
-from comity.node.core.covered_assets import OUT
+from comity.node.core.covered_assets import GOVERNANCE_MISSING
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ComityError, ConfigError, StoreError
 
@@ -22,30 +22,30 @@ def run_for_each_coalition(home: NodeDirectory, command: Callable[[str], None]) 
     Raises:
         ComityError: no coalition knows what the command asks for, or only one that is out could.
     """
-    by_home = list_all_coalitions(home)
-    memberships = list(by_home.values())
-    chosen, out = filter_active_coalitions(memberships), Console()
-    status, unanswered = OK, list[ComityError]()
-    for place, belonging in by_home.items():
-        if belonging not in chosen:
+    by_directory = list_all_coalitions(home)
+    memberships = list(by_directory.values())
+    active, out = filter_active_coalitions(memberships), Console()
+    status, errors = OK, list[ComityError]()
+    for directory, membership in by_directory.items():
+        if membership not in active:
             continue
-        out.print(f"== {get_coalition_label(belonging, memberships)} ==")
+        out.print(f"== {get_coalition_label(membership, memberships)} ==")
         try:
-            command(belonging.coalition or belonging.name)
+            command(membership.coalition or membership.name)
         except NotFoundError as exc:
-            unanswered.append(exc)
+            errors.append(exc)
             out.print("No matching record in this coalition.")
         except ComityError as exc:
             code, message, _ = describe_error(exc)
-            if code != OUT and not (
-                isinstance(exc, ConfigError | StoreError) and place in find_coalition_problems(home)
+            if code != GOVERNANCE_MISSING and not (
+                isinstance(exc, ConfigError | StoreError) and directory in find_coalition_problems(home)
             ):
                 raise
-            unanswered.insert(0, exc)
+            errors.insert(0, exc)
             out.print(f"Could not query this coalition: {message}")
         except typer.Exit as exc:
             status = max(status, exc.exit_code)
-    if len(unanswered) == len(chosen):
-        raise unanswered[0]
+    if len(errors) == len(active):
+        raise errors[0]
     if status != OK:
         raise typer.Exit(status)

@@ -33,7 +33,7 @@ UNREACHABLE: Final = 3
 DEFERRED: Final = 75
 """Not decided yet: `sysexits.h` calls 75 a temporary failure."""
 INTERRUPTED: Final = 130
-MEANINGS: Final = {
+EXIT_STATUS_MEANINGS: Final = {
     OK: ("success", ""),
     NEGATIVE: (
         "request refused or check failed",
@@ -68,8 +68,8 @@ MEANINGS: Final = {
     INTERRUPTED: ("interrupted", "The command was interrupted with Ctrl-C."),
 }
 """Each exit status with its meaning, and with examples for the manual."""
-STATUSES: Final = "[bold]Exit status:[/bold] {}.".format(
-    "; ".join(f"{status} {MEANINGS[status][0]}" for status in (OK, NEGATIVE, USAGE, UNREACHABLE))
+EXIT_STATUS_HELP: Final = "[bold]Exit status:[/bold] {}.".format(
+    "; ".join(f"{status} {EXIT_STATUS_MEANINGS[status][0]}" for status in (OK, NEGATIVE, USAGE, UNREACHABLE))
 )
 
 
@@ -95,9 +95,9 @@ def flush_and_confirm(question: str) -> bool:
     return typer.confirm(question)
 
 
-def require_confirmation(question: str, *, afresh: bool = False) -> None:
+def require_confirmation(question: str, *, flush_input: bool = False) -> None:
     """Ask the person at the terminal, and end the command unless the answer is yes."""
-    if not (flush_and_confirm if afresh else typer.confirm)(question):
+    if not (flush_and_confirm if flush_input else typer.confirm)(question):
         raise typer.Exit(NEGATIVE)
 
 
@@ -140,7 +140,7 @@ def get_exit_status(exc: ComityError) -> int:
         NodeUnreachableError,
         RoleForbiddenError,
     )
-    from comity.node.client.coalition_choice import UNDECIDED, UNKNOWN
+    from comity.node.client.coalition_choice import AMBIGUOUS_COALITION_CODE, UNKNOWN_COALITION_CODE
     from comity.node.launching.dagster_webserver import OrchestratorUnreachableError
 
     if isinstance(exc, NodeUnreachableError | OrchestratorUnreachableError | DeviceError):
@@ -149,6 +149,6 @@ def get_exit_status(exc: ComityError) -> int:
         return USAGE
     if isinstance(exc, InvalidRequestError) and exc.code == InvalidRequestError.default_code:
         return USAGE
-    if describe_error(exc)[0] in (UNDECIDED, UNKNOWN):
+    if describe_error(exc)[0] in (AMBIGUOUS_COALITION_CODE, UNKNOWN_COALITION_CODE):
         return USAGE
     return NEGATIVE

@@ -40,19 +40,21 @@ def format_time_to_minute(seconds: int) -> str:
     return f"{format_time(seconds)[:16]}Z" if seconds else "-"
 
 
-def shorten_asset_name(asset: str, own: str) -> str:
+def shorten_asset_name(asset: str, own_member: str) -> str:
     """Return an asset as commands take it: without the domain if the member `own` writes it, and if that is clear."""
-    name = asset.removeprefix(f"{own}/")
+    name = asset.removeprefix(f"{own_member}/")
     first = split_asset_name(escape_invisible(name))[0]
     return asset if "." in first or "*" in first else name
 
 
-def format_reason(form: ReasonEntry) -> str:
+def format_reason(reason: ReasonEntry) -> str:
     """Return a cause, a need or an obligation of an answer as text for people."""
     from comity.node.client.step_schemas import CodedReason
     from comity.node.messages.reason_text import describe_reason
 
-    return describe_reason(CodedReason(form["code"], form["parameters"], form["rule"], form["message"]))
+    return describe_reason(
+        CodedReason(reason["code"], reason["parameters"], reason["rule"], reason["message"])
+    )
 
 
 def format_code_statement(row: CodeStatement) -> str:
@@ -71,5 +73,5 @@ def print_facts(out: Console, facts: list[RequestFact]) -> None:
     width = max((len(fact["label"]) for fact in facts), default=0)
     for fact in facts:
         for number, line in enumerate(fact["lines"]):
-            words = "".join(part if isinstance(part, str) else quote_name(part["name"]) for part in line)
-            out.print(f"  {'' if number else fact['label']:{width}}  {words}")
+            line_text = "".join(part if isinstance(part, str) else quote_name(part["name"]) for part in line)
+            out.print(f"  {'' if number else fact['label']:{width}}  {line_text}")

@@ -11,13 +11,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from comity.node.client.local_node import find_latest_local_node
-from comity.node.messages.commands import ACTING, LOOKING, NEED_COALITION, add_option_to_commands
+from comity.node.messages.commands import (
+    COMMANDS_NEEDING_COALITION,
+    COMMANDS_NEEDING_HOME,
+    READ_ONLY_COMMANDS,
+    add_option_to_commands,
+)
 from comity.protocol.errors import ComityError
 
 if TYPE_CHECKING:
     from comity.node.node_dir.node_directory import NodeDirectory
 
-_TELL_THEMSELVES: Final = frozenset(
+_SELF_REPORTING_COMMANDS: Final = frozenset(
     {"coalition join", "config check", "node doctor", "node start", "node status"}
 )
 """Commands that say by themselves which coalition is out."""
@@ -40,7 +45,7 @@ class RunningCommand:
 
     @property
     def is_read_only(self) -> bool:
-        return not self.names.isdisjoint(LOOKING)
+        return not self.names.isdisjoint(READ_ONLY_COMMANDS)
 
 
 class VerbatimText(str):
@@ -52,8 +57,8 @@ class VerbatimText(str):
 _RUNNING: Final[ContextVar[RunningCommand | None]] = ContextVar("running", default=None)
 
 
-def set_running_command(words: Sequence[str]) -> None:
-    _RUNNING.set(RunningCommand(frozenset({" ".join(words[:1]), " ".join(words[:2])})))
+def set_running_command(argv: Sequence[str]) -> None:
+    _RUNNING.set(RunningCommand(frozenset({" ".join(argv[:1]), " ".join(argv[:2])})))
 
 
 def get_running_command() -> RunningCommand:
@@ -64,11 +69,11 @@ def add_command_options(text: str) -> str:
     """Complete the commands in a text. Comments in rules stay as they are."""
     if isinstance(text, VerbatimText) or "comity " not in text or text.lstrip().startswith(("//", "#")):
         return text
-    now = get_running_command()
-    if now.is_local and (home := now.home) is not None:
-        return add_option_to_commands(text, ACTING, "--home", lambda: str(home.path))
+    running_command = get_running_command()
+    if running_command.is_local and (home := running_command.home) is not None:
+        return add_option_to_commands(text, COMMANDS_NEEDING_HOME, "--home", lambda: str(home.path))
     return add_option_to_commands(
-        text, NEED_COALITION, "--coalition", lambda: _get_coalition_argument(now.home)
+        text, COMMANDS_NEEDING_COALITION, "--coalition", lambda: _get_coalition_argument(running_command.home)
     )
 
 
@@ -78,27 +83,31 @@ def _get_coalition_argument(home: NodeDirectory | None) -> str:
     from comity.node.node_dir.node_directory import find_node_directory
 
     with suppress(ComityError, OSError, RuntimeError):
-        place = home or find_node_directory(None, os.environ)
-        if place.has_multiple_coalitions:
+        directory = home or find_node_directory(None, os.environ)
+        if directory.has_multiple_coalitions:
             from comity.node.coalition.memberships import list_all_coalitions
 
-            by_home = list_all_coalitions(place)
-            memberships = list(by_home.values())
-            current = by_home.get(place) if home is not None and place.undecided is None else None
-            chosen = filter_active_coalitions(memberships)
+            by_directory = list_all_coalitions(directory)
+            memberships = list(by_directory.values())
+            current = (
+                by_directory.get(directory)
+                if home is not None and directory.selection_error is None
+                else None
+            )
+            active = filter_active_coalitions(memberships)
             if current is None:
-                return "NAME" if len(chosen) > 1 else ""
-            return "" if chosen == [current] else get_coalition_label(current, memberships)
+                return "NAME" if len(active) > 1 else ""
+            return "" if active == [current] else get_coalition_label(current, memberships)
     return ""
 
 
-def find_local_node_directory(given: Path | None) -> Path | None:
+def find_local_node_directory(explicit_home: Path | None) -> Path | None:
     """The home of the local node of the current folder, if the command only reads and there is no other home."""
     from comity.node.node_dir.node_directory import HOME_VARIABLE, find_node_directory
 
-    is_named = given is not None or HOME_VARIABLE in os.environ
+    is_explicit = explicit_home is not None or HOME_VARIABLE in os.environ
     if (
-        is_named
+        is_explicit
         or not get_running_command().is_read_only
         or find_node_directory(None, os.environ).config.exists()
     ):
@@ -110,18 +119,20 @@ def find_local_node_directory(given: Path | None) -> Path | None:
 
 def collect_coalition_warnings(home: NodeDirectory) -> list[str]:
     """Return a warning for each coalition that is out, once in each command."""
-    now = get_running_command()
-    if not home.has_multiple_coalitions or not now.names.isdisjoint(_TELL_THEMSELVES):
+    running_command = get_running_command()
+    if not home.has_multiple_coalitions or not running_command.names.isdisjoint(_SELF_REPORTING_COMMANDS):
         return []
     from comity.node.coalition.memberships import find_coalition_problems
 
     new = {
-        name: problem for name, problem in find_coalition_problems(home).values() if name not in now.warned
+        name: problem
+        for name, problem in find_coalition_problems(home).values()
+        if name not in running_command.warned
     }
-    now.warned.update(new)
+    running_command.warned.update(new)
     effect = (
         "its records are missing from the results"
-        if now.is_read_only
+        if running_command.is_read_only
         else "this command does not apply to it"
     )
     return [f"Coalition {name} is unavailable, so {effect}: {problem}" for name, problem in new.items()]

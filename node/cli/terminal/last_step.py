@@ -16,22 +16,22 @@ if TYPE_CHECKING:
 def fetch_latest_lineage(client: NodeClient, asset: str) -> list[LineageVersion]:
     """The version that was made last, of any partition, and then its ancestors."""
     try:
-        answer: Any = client.get_lineage(asset)
+        response: Any = client.get_lineage(asset)
     except NotFoundError:
         return []
-    if "partitions" in answer:
-        newest = max(answer["partitions"], key=itemgetter("made_at"))
-        answer = client.get_lineage(asset, newest["partition"])
-    return list(answer["actuations"])
+    if "partitions" in response:
+        newest = max(response["partitions"], key=itemgetter("made_at"))
+        response = client.get_lineage(asset, newest["partition"])
+    return list(response["actuations"])
 
 
 def rebuild_step_request(asset: str, versions: list[LineageVersion]) -> StepRequest:
     newest = versions[0]
     inputs = [
-        InputSpec(read["asset"], read["partition"])
-        for read in versions
-        if read["actuation"] in newest["inputs"]
+        InputSpec(version["asset"], version["partition"])
+        for version in versions
+        if version["actuation"] in newest["inputs"]
     ]
     purpose = newest["governance"]["purpose"] if "governance" in newest else ""
-    form = build_step_request(None, StepOptions((asset,), newest["partition"], purpose=purpose))
-    return replace(form, inputs=inputs)
+    request = build_step_request(None, StepOptions((asset,), newest["partition"], purpose=purpose))
+    return replace(request, inputs=inputs)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from comity.node.client.list_filters import ListFilter, ListPage
     from comity.node.client.node_client import ListName
 
-_PLACE: Final = re.compile(r"[0-9]{9,}(-[0-9a-f]+)?(,.*)?")
+_CURSOR: Final = re.compile(r"[0-9]{9,}(-[0-9a-f]+)?(,.*)?")
 _STATES_BY_LABEL: Final = {
     "active": "in force",
     "not yet valid": "not yet",
@@ -37,7 +37,7 @@ def build_list_filter(at: ListOptions) -> ListFilter:
     return ListFilter(
         since=parse_time_option("--since", at.since),
         before=at.before
-        if _PLACE.fullmatch(at.before)
+        if _CURSOR.fullmatch(at.before)
         else str(parse_time_option("--before", at.before) or ""),
         asset=at.asset,
         data_class=at.data_class,
@@ -53,54 +53,57 @@ def resolve_asset_pattern(at: ListOptions) -> str:
     if not at.asset:
         return ""
 
-    hand = at.load_signing_context()
+    signing = at.load_signing_context()
     return qualify_asset_pattern(
-        at.asset, member=hand.read_config().member, domains=hand.read_member_domains(), of_everybody=True
+        at.asset,
+        member=signing.read_config().member,
+        domains=signing.read_member_domains(),
+        of_everybody=True,
     )
 
 
 def fetch_page(at: ListOptions, name: ListName) -> ListPage:
     """The entries of a list that a command was asked for, at most one page."""
-    chosen = build_list_filter(at)
+    selection = build_list_filter(at)
     reader = at.load_signing_context().create_reader_client()
-    page = reader.get_list_page(name, chosen)
+    page = reader.get_list_page(name, selection)
     for _ in range(REQUESTS_MAX):
         # The node looks through a part of its records at a time, so that votes do not wait.
         if page.rows or not page.next:
             break
-        page = reader.get_list_page(name, replace(chosen, before=page.next))
+        page = reader.get_list_page(name, replace(selection, before=page.next))
     if not page.rows:
-        print_warnings(_check_filter_names(at, name, chosen), strict=False)
+        print_warnings(_check_filter_names(at, name, selection), strict=False)
     return page
 
 
-def _check_filter_names(at: ListOptions, name: ListName, chosen: ListFilter) -> list[str]:
+def _check_filter_names(at: ListOptions, name: ListName, selection: ListFilter) -> list[str]:
     """Warnings about options that match no entry because nothing here has that name."""
-    if chosen == replace(chosen, asset="", data_class="", person="", member=""):
+    if selection == replace(selection, asset="", data_class="", person="", member=""):
         return []
     from comity.attestation.policy.releases import is_class_within
     from comity.node.signing.known_names import list_unknown_person_warnings, load_known_names
 
-    hand, warnings = at.load_signing_context(), list[str]()
-    known = load_known_names(hand)
+    signing, warnings = at.load_signing_context(), list[str]()
+    known = load_known_names(signing)
     if known is None:
         return warnings
-    if chosen.member and chosen.member not in known.domains:
-        warnings += known.list_asset_warnings((f"{chosen.member}/**",))
-    if chosen.asset:
+    if selection.member and selection.member not in known.domains:
+        warnings += known.list_asset_warnings((f"{selection.member}/**",))
+    if selection.asset:
         warnings += known.list_asset_warnings((resolve_asset_pattern(at),))
     if name == "credentials":
-        warnings += known.list_class_warnings(filter(None, (chosen.data_class,)))
-    elif chosen.data_class and not any(
-        is_class_within(kind, chosen.data_class) for kind in known.data_classes
+        warnings += known.list_class_warnings(filter(None, (selection.data_class,)))
+    elif selection.data_class and not any(
+        is_class_within(kind, selection.data_class) for kind in known.data_classes
     ):
-        warnings += known.list_data_class_warnings((chosen.data_class,))
-    return warnings + list_unknown_person_warnings(hand, chosen.person)
+        warnings += known.list_data_class_warnings((selection.data_class,))
+    return warnings + list_unknown_person_warnings(signing, selection.person)
 
 
-def show_list(page: ListPage, at: ListOptions, people: Callable[[Console], None]) -> None:
+def show_list(page: ListPage, at: ListOptions, print_text: Callable[[Console], None]) -> None:
     """Print a list, and say which entries are not in it."""
-    print_output(page.rows, at.as_json, people)
+    print_output(page.rows, at.as_json, print_text)
     print_list_footer(page, at)
 
 
@@ -109,21 +112,21 @@ def print_list_footer(page: ListPage, at: ListOptions) -> None:
 
     If the options match no entry, the line repeats them, so that nobody takes the list for empty.
     """
-    from comity.node.client.list_filters import LEFT_OUT_MAX
+    from comity.node.client.list_filters import REMAINING_COUNT_MAX
 
     if page.next:
         entries = {
             0: "Older entries are",
             1: "1 older entry is",
-            LEFT_OUT_MAX + 1: f"More than {LEFT_OUT_MAX:,} older entries are",
+            REMAINING_COUNT_MAX + 1: f"More than {REMAINING_COUNT_MAX:,} older entries are",
         }.get(page.left_out, f"{page.left_out:,} older entries are")
         sys.stdout.flush()
         (sys.stderr if at.as_json else sys.stdout).write(
             f"{entries} not shown. For the next page, use --before {page.next}. To filter the list, use"
             " --since, --asset, --class, --outcome, --person, or --member.\n"
         )
-    elif not page.rows and not at.as_json and (chosen := _format_filter_options(at)):
-        Console().print(f"The list is filtered by {' '.join(chosen)}.")
+    elif not page.rows and not at.as_json and (filters := _format_filter_options(at)):
+        Console().print(f"The list is filtered by {' '.join(filters)}.")
 
 
 def _format_filter_options(at: ListOptions) -> list[str]:
@@ -144,8 +147,8 @@ def show_page_as_table(
     page: ListPage,
     at: ListOptions,
     columns: Sequence[str],
-    cells: Callable[[Any], Sequence[object]],
-    empty: str,
+    format_row: Callable[[Any], Sequence[object]],
+    empty_message: str,
 ) -> None:
     """Print a list: as JSON, or as a table with a row for each entry."""
-    show_list(page, at, lambda out: print_table(out, columns, map(cells, page.rows), empty))
+    show_list(page, at, lambda out: print_table(out, columns, map(format_row, page.rows), empty_message))

@@ -23,15 +23,15 @@ def declare_option(metavar: str, text: str, *names: str) -> Any:
 
 
 def declare_number_option(
-    least: float, most: float, text: str, *names: str, metavar: str | None = None
+    minimum: float, maximum: float, text: str, *names: str, metavar: str | None = None
 ) -> Any:
     """An option whose value is a number from `least` to `most`."""
-    return typer.Option(*names, min=least, max=most, metavar=metavar, help=text)
+    return typer.Option(*names, min=minimum, max=maximum, metavar=metavar, help=text)
 
 
-def declare_flag(name: str, text: str, *, former: str = "") -> Any:
+def declare_flag(name: str, text: str, *, former_name: str = "") -> Any:
     """Declare an option without a value. `former` is an earlier name that still works, but is not shown in help."""
-    return typer.Option(name, *filter(None, [former]), help=text)
+    return typer.Option(name, *filter(None, [former_name]), help=text)
 
 
 def declare_argument(metavar: str, text: str) -> Any:
@@ -188,14 +188,16 @@ def load_signing_context(
     """The home that a command works with."""
     from comity.node.signing.context import SigningContext
 
-    local = invocation.find_local_node_directory(home)
-    hand = replace(SigningContext.from_directory(local or home, passphrase_file, coalition), resumes=True)
-    invocation.get_running_command().home, invocation.get_running_command().is_local = (
-        hand.home,
-        local is not None,
+    local_directory = invocation.find_local_node_directory(home)
+    signing = replace(
+        SigningContext.from_directory(local_directory or home, passphrase_file, coalition), resumes=True
     )
-    print_warnings(invocation.collect_coalition_warnings(hand.home), strict=False)
-    return hand
+    invocation.get_running_command().home, invocation.get_running_command().is_local = (
+        signing.home,
+        local_directory is not None,
+    )
+    print_warnings(invocation.collect_coalition_warnings(signing.home), strict=False)
+    return signing
 
 
 @dataclass(frozen=True, slots=True)

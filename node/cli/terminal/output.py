@@ -14,7 +14,7 @@ from comity.node.cli.terminal import invocation
 from comity.node.messages.escaping import escape_invisible, format_safe_json, restore_asset_names
 from comity.protocol.errors import ConfigError
 
-WIDTH: Final = 1_000
+NON_TERMINAL_WIDTH: Final = 1_000
 """Columns if the output is not a terminal, so that `grep` finds each cell of a table whole."""
 Json: TypeAlias = Any
 
@@ -26,7 +26,7 @@ class Console:
     """
 
     def __init__(self) -> None:
-        self.width = shutil.get_terminal_size().columns if sys.stdout.isatty() else WIDTH
+        self.width = shutil.get_terminal_size().columns if sys.stdout.isatty() else NON_TERMINAL_WIDTH
 
     def print(self, *lines: str) -> None:
         """Print lines, or an empty one. If the reader of the output has gone, the command ends unfinished."""
@@ -41,12 +41,12 @@ class Console:
             sys.exit(1)
 
 
-def print_output(value: Json, as_json: bool, people: Callable[[Console], None]) -> None:  # noqa: FBT001  the switch
+def print_output(value: Json, as_json: bool, print_text: Callable[[Console], None]) -> None:  # noqa: FBT001  the switch
     """Print a value: as JSON in one line, or in words."""
     if as_json:
         print_json(value)
         return
-    people(Console())
+    print_text(Console())
 
 
 def show_lines(value: Json, as_json: bool, *lines: str) -> None:  # noqa: FBT001  the switch
@@ -85,13 +85,15 @@ def print_warnings(warnings: Sequence[str], *, strict: bool) -> None:
         sys.stderr.write(f"comity: warning: {escape_invisible(invocation.add_command_options(warning))}\n")
 
 
-def print_table(out: Console, columns: Sequence[str], rows: Iterable[Sequence[object]], empty: str) -> None:
+def print_table(
+    out: Console, columns: Sequence[str], rows: Iterable[Sequence[object]], empty_message: str
+) -> None:
     """Print a table with headings, or a sentence if there are no rows."""
     from comity.node.cli.terminal.table_layout import format_table
 
     cells = [[escape_invisible(str(cell)) for cell in row] for row in rows]
     if not cells:
-        out.print(empty)
+        out.print(empty_message)
         return
     for line in format_table([columns, *cells], out.width):
         out.print(invocation.VerbatimText(line))
@@ -101,8 +103,8 @@ def show_rows(
     rows: Sequence[Json],
     as_json: bool,  # noqa: FBT001  the switch
     columns: Sequence[str],
-    cells: Callable[[Json], Sequence[object]],
-    empty: str,
+    format_row: Callable[[Json], Sequence[object]],
+    empty_message: str,
 ) -> None:
     """Print a list: as JSON, or as a table with a row for each entry."""
-    print_output(rows, as_json, lambda out: print_table(out, columns, map(cells, rows), empty))
+    print_output(rows, as_json, lambda out: print_table(out, columns, map(format_row, rows), empty_message))

@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.progress import Progress
 
-SHOWN_AFTER_S: Final = 0.5
+DISPLAY_DELAY_S: Final = 0.5
 """Shorter work shows nothing, because a line that flashes cannot be read."""
-WIDTH_LEFT: Final = 24
+RESERVED_WIDTH: Final = 24
 """Columns for the time and the rest of the line."""
 
 
@@ -35,22 +35,22 @@ class ProgressLine:
         self._console = console
         self._progress: Progress | None = None
         self._lock = threading.Lock()
-        self._over = False
+        self._is_finished = False
 
     def update(self, text: str, done: int = 0, total: int = 0) -> None:
         """Set what is done now, and how many of how many if that is known."""
         if self._console is None:
             return
-        counted = f": {done} of {total}" if total else ""
+        count_text = f": {done} of {total}" if total else ""
         with self._lock:
-            self._text = f"{text}{counted}"
+            self._text = f"{text}{count_text}"
             if self._progress is not None:
                 self._progress.update(self._progress.task_ids[0], description=self._format_description())
 
     def start(self) -> None:
         """Show the line, unless the work is over."""
         with self._lock:
-            if self._console is None or self._over:
+            if self._console is None or self._is_finished:
                 return
             from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
@@ -69,13 +69,13 @@ class ProgressLine:
     def stop(self) -> None:
         """Remove the line."""
         with self._lock:
-            self._over = True
+            self._is_finished = True
             if self._progress is not None:
                 self._progress.stop()
 
     def _format_description(self) -> str:
         width = self._console.width if self._console is not None else 0
-        return escape_invisible(self._text)[: max(20, width - WIDTH_LEFT)]
+        return escape_invisible(self._text)[: max(20, width - RESERVED_WIDTH)]
 
 
 @contextmanager
@@ -87,15 +87,15 @@ def show_progress(
     Args:
         console: a terminal. Default: the error output, if it is a terminal.
     """
-    shown = ProgressLine(text, None if as_json else console or _create_stderr_console())
-    timer = threading.Timer(SHOWN_AFTER_S, shown.start)
+    progress_line = ProgressLine(text, None if as_json else console or _create_stderr_console())
+    timer = threading.Timer(DISPLAY_DELAY_S, progress_line.start)
     timer.daemon = True
     timer.start()
     try:
-        yield shown
+        yield progress_line
     finally:
         timer.cancel()
-        shown.stop()
+        progress_line.stop()
 
 
 def _create_stderr_console() -> Console | None:

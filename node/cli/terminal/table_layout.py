@@ -21,34 +21,36 @@ def format_table(rows: Sequence[Sequence[str]], width: int) -> Iterator[str]:
     continue on a line below. Only a word that is longer than a line makes a longer line.
     """
     columns = list(zip(*rows, strict=True))
-    least = [
+    min_widths = [
         max(map(cell_len, (line for cell in texts for line in _wrap_cell(cell, 1)))) for texts in columns
     ]
     groups: list[list[int]] = [[]]
-    for index, needed in enumerate(least):
-        room = width - (_INDENT if len(groups) > 1 else 0)
-        if groups[-1] and sum(least[other] + _GAP for other in groups[-1]) + needed > room:
+    for index, needed in enumerate(min_widths):
+        available_width = width - (_INDENT if len(groups) > 1 else 0)
+        if groups[-1] and sum(min_widths[other] + _GAP for other in groups[-1]) + needed > available_width:
             groups.append([])
         groups[-1].append(index)
     widths = [max(map(cell_len, texts)) for texts in columns]
     for number, group in enumerate(groups):
-        _shrink_columns(widths, least, group, width - (_INDENT if number else 0))
+        _shrink_columns(widths, min_widths, group, width - (_INDENT if number else 0))
     for row in rows:
         for number, group in enumerate(groups):
             cells = [_wrap_cell(row[index], widths[index]) for index in group]
             for line in zip_longest(*cells, fillvalue=""):
                 parts = zip(line, (widths[index] for index in group), strict=True)
-                text = (" " * _GAP).join(part + " " * (wide - cell_len(part)) for part, wide in parts)
+                text = (" " * _GAP).join(
+                    part + " " * (column_width - cell_len(part)) for part, column_width in parts
+                )
                 yield (" " * _INDENT if number else "") + text.rstrip()
 
 
-def _shrink_columns(widths: list[int], least: list[int], group: list[int], room: int) -> None:
+def _shrink_columns(widths: list[int], min_widths: list[int], group: list[int], available_width: int) -> None:
     """Make the widest columns of a group narrower until the group fits."""
-    excess = sum(widths[column] + _GAP for column in group) - _GAP - room
+    excess = sum(widths[column] + _GAP for column in group) - _GAP - available_width
     for index in sorted(group, key=lambda column: -widths[column]):
-        taken = min(max(excess, 0), widths[index] - least[index])
-        widths[index] -= taken
-        excess -= taken
+        reduction = min(max(excess, 0), widths[index] - min_widths[index])
+        widths[index] -= reduction
+        excess -= reduction
 
 
 def _wrap_cell(cell: str, width: int) -> list[str]:

@@ -43,7 +43,7 @@ from comity.attestation.evaluation.claims import list_permitted_groups
 from comity.attestation.evaluation.evaluation_context import EvaluationFault
 from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.attestation.state_machines.requester import PermitNarrowed
-from comity.attestation.state_machines.tracked_intent import UNDECIDED
+from comity.attestation.state_machines.tracked_intent import UNDECIDED_STATUSES
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import StepRequest, StepResponse
 from comity.node.core.core import CoalitionCore
@@ -85,34 +85,34 @@ LinkedIntents: TypeAlias = Sequence[tuple[CoalitionCore, bytes]]
 """The intents of one step, each with the core of its coalition, as `together` finds them."""
 
 
-def submit_step(core: CoalitionCore, form: StepRequest, defaults: StepDefaults) -> StepResponse:
+def submit_step(core: CoalitionCore, request: StepRequest, defaults: StepDefaults) -> StepResponse:
     """File the intents of a step, or find those that it resumes. If one cannot be drafted, none is filed.
 
     Raises:
         Refused: as `drafted`; `member_left`, `restore_unconfirmed`, `store_set_back`.
     """
-    form = add_filter_list_inputs(core, form)
-    if not is_step_in_audit_mode(core, form):
-        require_step_filter_lists_current(core, form, _predict_obligations(core, form, defaults))
-    forms = split_request_with_common_mode(core, form, defaults)
-    if not forms:
-        return _build_ungoverned_response(core, form)
+    request = add_filter_list_inputs(core, request)
+    if not is_step_in_audit_mode(core, request):
+        require_step_filter_lists_current(core, request, _predict_obligations(core, request, defaults))
+    requests = split_request_with_common_mode(core, request, defaults)
+    if not requests:
+        return _build_ungoverned_response(core, request)
     core.require_can_sign()
-    for coalition in forms:
+    for coalition in requests:
         _require_member(coalition)
-    parts = draft_coalition_intents(forms, defaults)
-    if form.follows:
-        register_second_intent(core, form, parts)
-    filed = _submit_linked_intents(resume_second_intent_drafts(core, form, defaults, parts))
+    drafts = draft_coalition_intents(requests, defaults)
+    if request.follows:
+        register_second_intent(core, request, drafts)
+    submitted = _submit_linked_intents(resume_second_intent_drafts(core, request, defaults, drafts))
     # Asks are limited. So a permit that has lapsed is not asked for again while another coalition defers.
-    if not any(step_responses.get_tracked_intent(*linked).is_waiting() for linked in filed):
-        for coalition, intent in filed:
-            intent_submission.renew_permit_if_lapsed(coalition, intent, form.context)
-    return resolve_step_decision(*filed[0])
+    if not any(step_responses.get_tracked_intent(*linked).is_waiting() for linked in submitted):
+        for coalition, intent in submitted:
+            intent_submission.renew_permit_if_lapsed(coalition, intent, request.context)
+    return resolve_step_decision(*submitted[0])
 
 
 def _require_member(core: CoalitionCore) -> None:
-    member, epoch = core.identity.member, core.holdings.epoch
+    member, epoch = core.identity.member, core.record_set.epoch
     if member not in epoch.members:
         message = f"{member} has left the coalition and is not a member as of epoch {epoch.number}."
         raise RequestRefusedError(
@@ -120,54 +120,56 @@ def _require_member(core: CoalitionCore) -> None:
         )
 
 
-def _build_ungoverned_response(core: CoalitionCore, form: StepRequest) -> StepResponse:
+def _build_ungoverned_response(core: CoalitionCore, request: StepRequest) -> StepResponse:
     """The answer to a step that gets no intent. If it makes nothing, its governed inputs are still verified."""
-    if form.outputs:
-        return step_responses.UNGOVERNED
-    read = {other: _list_governed_inputs(other, form) for other in core.coalitions.list_active_cores()}
-    first = next((other for other, names in read.items() if names), None)
+    if request.outputs:
+        return step_responses.UNGOVERNED_RESPONSE
+    inputs_by_coalition = {
+        other: _list_governed_inputs(other, request) for other in core.coalitions.list_active_cores()
+    }
+    first = next((other for other, names in inputs_by_coalition.items() if names), None)
     if first is None:
-        return step_responses.UNGOVERNED
-    realm = predict_environment(first, form.credential, form.ticket)
+        return step_responses.UNGOVERNED_RESPONSE
+    realm = predict_environment(first, request.credential, request.ticket)
     return replace(
-        step_responses.UNGOVERNED,
-        governed_inputs=sorted({name for names in read.values() for name in names}),
+        step_responses.UNGOVERNED_RESPONSE,
+        governed_inputs=sorted({name for names in inputs_by_coalition.values() for name in names}),
         way=get_execution_mode(realm),
         apart=realm if is_isolated_environment(first, realm) else "",
     )
 
 
 def _predict_obligations(
-    core: CoalitionCore, form: StepRequest, defaults: StepDefaults
+    core: CoalitionCore, request: StepRequest, defaults: StepDefaults
 ) -> Iterator[Obligation]:
     """The obligations that this organization's own votes on a step would have now."""
-    for part in draft_step_intents(core, form, defaults):
-        judged = evaluate_vote_request(build_draft_evaluation_context(part.core, part.chosen.draft))
-        if not isinstance(judged, EvaluationFault):
-            for judged_class in judged.classes:
-                yield from judged_class.outcome.obligations
+    for part in draft_step_intents(core, request, defaults):
+        evaluation = evaluate_vote_request(build_draft_evaluation_context(part.core, part.chosen.draft))
+        if not isinstance(evaluation, EvaluationFault):
+            for group_evaluation in evaluation.classes:
+                yield from group_evaluation.outcome.obligations
 
 
-def _submit_linked_intents(parts: Sequence[CoalitionDraft]) -> LinkedIntents:
+def _submit_linked_intents(drafts: Sequence[CoalitionDraft]) -> LinkedIntents:
     """File the intents of a step, each with the ids of all. Without these it would count as decided alone."""
-    known = [
-        (part, intent_submission.find_resumable_intent(part.core, part.chosen.draft, part.form))
-        for part in parts
+    resumptions = [
+        (part, intent_submission.find_resumable_intent(part.core, part.chosen.draft, part.request))
+        for part in drafts
     ]
-    ids = [resumed or part.chosen.draft.intent.id for part, resumed in known]
+    ids = [resumed or part.chosen.draft.intent.id for part, resumed in resumptions]
     # New intents come first, so that a crash leaves no resumed intent with a link to nothing.
-    for part, resumed in sorted(known, key=lambda pair: pair[1] is not None):
+    for part, resumed in sorted(resumptions, key=lambda pair: pair[1] is not None):
         intent_submission.submit_or_resume_intent(
-            part.core, part.form, part.chosen, resumed, ids if len(ids) > 1 else ()
+            part.core, part.request, part.chosen, resumed, ids if len(ids) > 1 else ()
         )
-    return [(part.core, intent) for part, intent in zip(parts, ids, strict=True)]
+    return [(part.core, intent) for part, intent in zip(drafts, ids, strict=True)]
 
 
 def withdraw_undecided(linked: LinkedIntents) -> None:
     """Withdraw the intents of a step that are undecided, so that nobody is asked to approve them."""
     for coalition, intent in linked:
         tracked = coalition.requester.get_tracked_intent(intent)
-        if tracked is not None and tracked.standing in UNDECIDED:
+        if tracked is not None and tracked.status in UNDECIDED_STATUSES:
             intent_submission.withdraw_intent(coalition, intent)
 
 
@@ -178,87 +180,99 @@ def resolve_step_decision(core: CoalitionCore, intent: bytes, *, by_asset: bool 
         Refused: this node has no such intent.
     """
     linked = [
-        (holder, step_responses.get_tracked_intent(holder, own))
-        for holder, own in list_linked_intents(core, intent)
+        (coalition_core, step_responses.get_tracked_intent(coalition_core, intent_id))
+        for coalition_core, intent_id in list_linked_intents(core, intent)
     ]
     with_assets = by_asset or len(linked) > 1
-    decided = [
+    responses = [
         CoalitionDecision(
-            holder,
+            coalition_core,
             tracked,
-            step_responses.build_step_response(holder, tracked.intent.id, by_asset=with_assets),
+            step_responses.build_step_response(coalition_core, tracked.intent.id, by_asset=with_assets),
         )
-        for holder, tracked in linked
+        for coalition_core, tracked in linked
     ]
     # One answer is its own meet.
-    met = decided[0].answer if len(decided) == 1 else _apply_joint_decision(decided, by_asset=by_asset)
-    met = replace(met, governed_inputs=_list_inputs_to_verify(decided))
-    return _add_sealing_details(met, decided) if met.outcome in step_responses.PERMITTED else met
+    combined = (
+        responses[0].response if len(responses) == 1 else _apply_joint_decision(responses, by_asset=by_asset)
+    )
+    combined = replace(combined, governed_inputs=_list_inputs_to_verify(responses))
+    return (
+        _add_sealing_details(combined, responses)
+        if combined.outcome in step_responses.PERMITTED_OUTCOMES
+        else combined
+    )
 
 
-def _add_sealing_details(met: StepResponse, decided: Sequence[CoalitionDecision]) -> StepResponse:
+def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDecision]) -> StepResponse:
     """The answer with the outputs that any of their coalitions seals or salts, and the inputs that need keys.
 
     For a closed export, it also names the inputs that are closed exports in any coalition.
     """
     outputs, inputs, step = set[str](), set[str](), list[PermittedIntent]()
-    read_by_all: list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]] = []
-    for decision in decided:
+    all_inputs: list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]] = []
+    for decision in responses:
         intent, permit = decision.tracked.intent, decision.tracked.current_permit
         if permit is not None:
             step.append((decision.core, intent, permit))
             outputs.update(
                 out.group.asset for out in list_outputs_to_seal(decision.core, intent.body, permit.body)
             )
-            read = iter_permitted_inputs(
+            permitted_inputs = iter_permitted_inputs(
                 decision.core, intent, list_permitted_groups(intent.body, permit.body.claims)
             )
-            read_by_all += read
-    inputs.update(version.body.asset for holder, version in read_by_all if is_sealed(holder, version))
-    has_list = any(output.has_allowlist for output in met.outputs)
+            all_inputs += permitted_inputs
+    inputs.update(
+        version.body.asset for coalition_core, version in all_inputs if is_sealed(coalition_core, version)
+    )
+    has_list = any(output.has_allowlist for output in combined.outputs)
     return replace(
-        met,
+        combined,
         sealed=sorted(outputs),
         sealed_inputs=sorted(inputs),
         salted=sorted(find_outputs_to_salt(step)),
-        shared=_list_shared_outputs(met, decided[0].core),
-        closed_inputs=list_closed_input_assets(read_by_all) if has_list else [],
+        shared=_list_shared_outputs(combined, responses[0].core),
+        closed_inputs=list_closed_input_assets(all_inputs) if has_list else [],
     )
 
 
-def _list_shared_outputs(met: StepResponse, core: CoalitionCore) -> list[str]:
+def _list_shared_outputs(combined: StepResponse, core: CoalitionCore) -> list[str]:
     """The outputs that are shared. Partners get no version of a preview, a sample or a dry run."""
-    if met.apart or met.way != "staged":
+    if combined.apart or combined.way != "staged":
         return []
     return sorted(
-        asset for asset in {output.asset for output in met.outputs} if list_sharing_coalitions(core, asset)
+        asset
+        for asset in {output.asset for output in combined.outputs}
+        if list_sharing_coalitions(core, asset)
     )
 
 
-def _apply_joint_decision(decided: Sequence[CoalitionDecision], *, by_asset: bool) -> StepResponse:
+def _apply_joint_decision(responses: Sequence[CoalitionDecision], *, by_asset: bool) -> StepResponse:
     """The meet of several answers, after the records of each coalition were brought in line with it."""
-    met = joint_decision.combine_coalition_decisions(decided, by_asset=by_asset)
-    if met.outcome == "refuse":
-        withdraw_undecided([(part.core, part.tracked.intent.id) for part in decided])
-    if met.outcome not in step_responses.PERMITTED:
-        return met
-    for decision, claims in joint_decision.iter_narrowed_claims(decided, met.outputs):
+    combined = joint_decision.combine_coalition_decisions(responses, by_asset=by_asset)
+    if combined.outcome == "refuse":
+        withdraw_undecided([(part.core, part.tracked.intent.id) for part in responses])
+    if combined.outcome not in step_responses.PERMITTED_OUTCOMES:
+        return combined
+    for decision, claims in joint_decision.iter_narrowed_claims(responses, combined.outputs):
         decision.core.dispatch_requester_event(PermitNarrowed(decision.tracked.intent.id, claims))
-    permits = [part.tracked.permit for part in decided if part.tracked.permit is not None]
-    return replace(met, permit=permits[0].id.hex(), expires=min(permit.body.expires for permit in permits))
+    permits = [part.tracked.permit for part in responses if part.tracked.permit is not None]
+    return replace(
+        combined, permit=permits[0].id.hex(), expires=min(permit.body.expires for permit in permits)
+    )
 
 
-def _list_inputs_to_verify(decided: Sequence[CoalitionDecision]) -> list[str]:
+def _list_inputs_to_verify(responses: Sequence[CoalitionDecision]) -> list[str]:
     """The inputs that the intents rest on, and those that cross a border and are not made by the step itself."""
-    named, crossed, outputs = set[str](), set[str](), set[str]()
-    for decision in decided:
+    governed_inputs, crossed, outputs = set[str](), set[str](), set[str]()
+    for decision in responses:
         intent = decision.tracked.intent
-        named.update(decision.answer.governed_inputs or ())
+        governed_inputs.update(decision.response.governed_inputs or ())
         crossed.update(
             slot[1] for slots in get_crossing_slots(decision.core, intent.id).values() for slot in slots
         )
         outputs.update(group.asset for group in intent.body.classes)
-    return sorted(named | (crossed - outputs))
+    return sorted(governed_inputs | (crossed - outputs))
 
 
 def find_intents_for_output(linked: LinkedIntents, asset: str) -> LinkedIntents:
@@ -269,35 +283,36 @@ def find_intents_for_output(linked: LinkedIntents, asset: str) -> LinkedIntents:
     """
     deciders: list[tuple[CoalitionCore, bytes]] = []
     for coalition, intent in linked:
-        asked = coalition.holdings.get(intent, Intent)
-        if asked is None and len(linked) > 1:
+        intent_record = coalition.record_set.get(intent, Intent)
+        if intent_record is None and len(linked) > 1:
             message = "A coalition that governs this step is unavailable or does not have the step's intent."
             raise RequestRefusedError(
                 "governance_missing", message, 503, "To diagnose the problem, run: comity node doctor"
             )
-        if asked is not None and any(group.asset == asset for group in asked.body.classes):
+        if intent_record is not None and any(group.asset == asset for group in intent_record.body.classes):
             deciders.append((coalition, intent))
     return deciders or linked[:1]
 
 
-def require_permitted(linked: LinkedIntents, place: OutputKey) -> None:
+def require_permitted(linked: LinkedIntents, asset_partition: OutputKey) -> None:
     """Check that all coalitions of a step permit an output, and narrow their permits. One permit speaks for itself.
 
     Raises:
         Refused: `not_permitted`, `not_found`.
     """
-    if len(linked) > 1 and place not in joint_decision.collect_output_keys(
+    if len(linked) > 1 and asset_partition not in joint_decision.collect_output_keys(
         resolve_step_decision(*linked[0]).outputs
     ):
         raise RequestRefusedError(
-            "not_permitted", f"{place[0]} has not been permitted by every coalition that governs it."
+            "not_permitted",
+            f"{asset_partition[0]} has not been permitted by every coalition that governs it.",
         )
 
 
-def _list_governed_inputs(core: CoalitionCore, form: StepRequest) -> list[str]:
+def _list_governed_inputs(core: CoalitionCore, request: StepRequest) -> list[str]:
     """The whole ids of a step's governed inputs. Nothing vouches for those that are in audit mode."""
-    governance, observed = core.holdings.get_governance(), core.read_audit_mode()
-    names = {resolve_asset_id(core, entry.asset) for entry in form.inputs}
+    governance, audit_mode = core.record_set.get_governance(), core.read_audit_mode()
+    names = {resolve_asset_id(core, entry.asset) for entry in request.inputs}
     if governance is None:
         return []
-    return sorted(name for name in names if governance.is_governed(name) and not observed.covers(name))
+    return sorted(name for name in names if governance.is_governed(name) and not audit_mode.covers(name))

@@ -24,7 +24,7 @@ from comity.attestation.evaluation.unblocking_needs import (
     explain_deferral,
     merge_assumed,
 )
-from comity.attestation.evaluation.weighting import ONE
+from comity.attestation.evaluation.weighting import FULL_WEIGHT
 from comity.attestation.policy.count_lint import (
     get_min_count_columns,
     is_count_column,
@@ -50,7 +50,7 @@ from comity.node.derived_state.cause_display import select_causes_to_display
 from comity.node.derived_state.code_reviews import add_review_details_to_needs
 from comity.node.derived_state.evidence import build_dry_run_assumptions
 from comity.node.derived_state.step_responses import (
-    PERMITTED,
+    PERMITTED_OUTCOMES,
     build_outputs_from_claims,
     explain_execution_mode_choice,
 )
@@ -89,25 +89,25 @@ from comity.protocol.decision_inputs import extracts
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.decision_inputs.vouchers import VOUCHER
-from comity.protocol.limits import TERMS_MAX
+from comity.protocol.limits import STATE_ENTRIES_MAX
 from comity.protocol.serialization.identifiers import sha256
 
 ORCHESTRATOR: Final = "explain"
 """The orchestrator that an intent names if it is only explained. Policy does not see it."""
 GOVERNED_STEP_TIER: Final = 1
 """The tier of a governed step, whose process is measured: software evidence (docs/spec/evidence.md section 3)."""
-_NOBODY: Final = sha256(b"")
-_WAITING: Final = frozenset({"input_without_lineage", "crossing_not_agreed"})
+_PLACEHOLDER_ID: Final = sha256(b"")
+_DEFERRAL_ERROR_CODES: Final = frozenset({"input_without_lineage", "crossing_not_agreed"})
 
 
 def explain_step(
     core: CoalitionCore,
-    form: StepRequest,
+    request: StepRequest,
     defaults: StepDefaults,
     reachable: frozenset[str],
     tier: int | None = None,
     *,
-    supposes_inputs: bool = False,
+    assume_missing_inputs: bool = False,
 ) -> ExplainResponse:
     """Explain a step. `core` may be a copy under a draft of policies.
 
@@ -121,85 +121,94 @@ def explain_step(
         Refused: the step cannot become an intent.
     """
 
-    def explain_in_coalition(deciding: CoalitionCore, share: StepRequest) -> ExplainResponse:
-        lacking = dict.fromkeys(find_missing_input_partitions(deciding, share) if supposes_inputs else ())
+    def explain_in_coalition(
+        coalition_core: CoalitionCore, coalition_request: StepRequest
+    ) -> ExplainResponse:
+        missing = dict.fromkeys(
+            find_missing_input_partitions(coalition_core, coalition_request) if assume_missing_inputs else ()
+        )
         try:
-            case, chosen = build_hypothetical_context(
-                deciding, share, get_coalition_defaults(deciding, defaults), lacking, tier
+            context, chosen = build_hypothetical_context(
+                coalition_core,
+                coalition_request,
+                get_coalition_defaults(coalition_core, defaults),
+                missing,
+                tier,
             )
         except RequestRefusedError as exc:
             if exc.code != "input_without_lineage":
                 raise
             return _convert_error_to_deferral(exc, "an input with recorded lineage")
         return replace(
-            _build_explain_response(deciding, case, explain_deferral(case), reachable),
-            tier=case.granted.tier,
+            _build_explain_response(coalition_core, context, explain_deferral(context), reachable),
+            tier=context.assumed_needs.tier,
             way=chosen.way,
-            ways=list(chosen.tried),
-            way_reason=explain_execution_mode_choice(chosen.tried),
-            inputs_supposed=sorted(lacking),
+            ways=list(chosen.trials),
+            way_reason=explain_execution_mode_choice(chosen.trials),
+            inputs_supposed=sorted(missing),
         )
 
-    form = as_read = add_filter_list_inputs(core, form)
+    request = resolved_request = add_filter_list_inputs(core, request)
     cores = core.coalitions.list_cores_with_replacement(core)
     for coalition in cores:
-        as_read = _infer_input_partitions(coalition, as_read)
+        resolved_request = _infer_input_partitions(coalition, resolved_request)
     try:
-        forms = split_step_request(cores, as_read, defaults)
+        requests = split_step_request(cores, resolved_request, defaults)
     except RequestRefusedError as exc:
-        if exc.code not in _WAITING:
+        if exc.code not in _DEFERRAL_ERROR_CODES:
             raise
         return _convert_error_to_deferral(exc)
-    answer = _combine_explanations(
-        forms, [explain_in_coalition(decider, share) for decider, share in forms.items()]
+    response = _combine_explanations(
+        requests,
+        [explain_in_coalition(decider, coalition_request) for decider, coalition_request in requests.items()],
     )
     # A trial of a draft says what its rules would decide.
-    if answer.outcome in PERMITTED and core in core.coalitions:
+    if response.outcome in PERMITTED_OUTCOMES and core in core.coalitions:
         try:
             require_step_filter_lists_current(
-                core, form, (term for out in answer.outputs for term in out.obligations)
+                core, request, (obligation for out in response.outputs for obligation in out.obligations)
             )
         except RequestRefusedError as exc:
             return _convert_error_to_deferral(exc)
-    return answer
+    return response
 
 
-def add_candidate_input_partitions(form: StepRequest) -> StepRequest:
+def add_candidate_input_partitions(request: StepRequest) -> StepRequest:
     """The step with every input slot that an explanation may read.
 
     If an input names no partition, it may stand for any partition of the outputs.
     """
-    partitions = sorted({output.partition for output in form.outputs if output.partition})
-    unsaid = [entry for entry in form.inputs if not entry.partition and not entry.sidecar]
-    more = [replace(entry, partition=partition) for entry in unsaid for partition in partitions]
-    return replace(form, inputs=[*form.inputs, *more])
+    partitions = sorted({output.partition for output in request.outputs if output.partition})
+    unpartitioned = [entry for entry in request.inputs if not entry.partition and not entry.sidecar]
+    candidates = [replace(entry, partition=partition) for entry in unpartitioned for partition in partitions]
+    return replace(request, inputs=[*request.inputs, *candidates])
 
 
-def _infer_input_partitions(core: CoalitionCore, form: StepRequest) -> StepRequest:
+def _infer_input_partitions(core: CoalitionCore, request: StepRequest) -> StepRequest:
     """The step with its inputs as an orchestrator would name them.
 
     If an input names no partition and its asset has some, the step reads the partitions of its outputs that are known
     here, or else all partitions.
     """
-    written = {output.partition for output in form.outputs}
-    realm = predict_environment(core, form.credential, form.ticket)
+    written = {output.partition for output in request.outputs}
+    realm = predict_environment(core, request.credential, request.ticket)
     inputs: list[InputSpec] = []
-    for entry in form.inputs:
+    for entry in request.inputs:
         heads = list_effective_heads(core, resolve_asset_id(core, entry.asset), realm=realm)
         known = [head.partition for head in heads]
         if entry.partition or entry.sidecar or not known or "" in known:
             inputs.append(entry)
             continue
-        same = [partition for partition in known if partition in written]
-        inputs += [replace(entry, partition=partition) for partition in same or known]
-    return replace(form, inputs=inputs)
+        matching = [partition for partition in known if partition in written]
+        inputs += [replace(entry, partition=partition) for partition in matching or known]
+    return replace(request, inputs=inputs)
 
 
 def build_hypothetical_context(
     core: CoalitionCore,
-    form: StepRequest,
+    request: StepRequest,
     defaults: StepDefaults,
-    supposed: Mapping[str, GovernanceState | None],
+    assumed_inputs: Mapping[str, GovernanceState | None],
     tier: int | None = None,
 ) -> tuple[EvaluationContext, ChosenDraft]:
     """The case of a step that is not filed, and the way in which it would work.
@@ -212,59 +221,66 @@ def build_hypothetical_context(
         Refused: the step cannot become an intent.
     """
     if tier is None:
-        tier = 0 if form.context is not None else GOVERNED_STEP_TIER
-    known = [entry for entry in form.inputs if resolve_asset_id(core, entry.asset) not in supposed]
-    asked = replace(form, orchestrator=ORCHESTRATOR, inputs=known)
-    chosen = draft_in_lowest_impact_mode(core, asked, defaults, tier)
-    case = build_draft_evaluation_context(core, chosen.draft)
+        tier = 0 if request.context is not None else GOVERNED_STEP_TIER
+    existing_inputs = [
+        entry for entry in request.inputs if resolve_asset_id(core, entry.asset) not in assumed_inputs
+    ]
+    explain_request = replace(request, orchestrator=ORCHESTRATOR, inputs=existing_inputs)
+    chosen = draft_in_lowest_impact_mode(core, explain_request, defaults, tier)
+    context = build_draft_evaluation_context(core, chosen.draft)
     inputs = tuple(
-        _build_assumed_input(core, asset, state or _build_assumed_input_state(core, case, asset))
-        for asset, state in sorted(supposed.items())
+        _build_assumed_input(core, asset, state or _build_assumed_input_state(core, context, asset))
+        for asset, state in sorted(assumed_inputs.items())
     )
     if inputs:
-        outputs = {resolve_asset_id(core, output.asset): output for output in form.outputs}
-        classes = add_column_annotations(core, case.intent.body.classes, outputs, inputs)
-        case = replace(
-            case, intent=replace(case.intent, body=msgspec.structs.replace(case.intent.body, classes=classes))
+        outputs = {resolve_asset_id(core, output.asset): output for output in request.outputs}
+        classes = add_column_annotations(core, context.intent.body.classes, outputs, inputs)
+        context = replace(
+            context,
+            intent=replace(
+                context.intent, body=msgspec.structs.replace(context.intent.body, classes=classes)
+            ),
         )
     # An agent signs a ticket with each call. The ticket of a call that only explains is not kept.
     granted = replace(
-        build_dry_run_assumptions(core, form.context, tier),
-        ticket=form.orchestrator == extracts.ORCHESTRATOR,
+        build_dry_run_assumptions(core, request.context, tier),
+        ticket=request.orchestrator == extracts.ORCHESTRATOR,
         inputs=inputs,
     )
-    return replace(case, granted=granted), chosen
+    return replace(context, assumed_needs=granted), chosen
 
 
-def find_missing_input_partitions(core: CoalitionCore, form: StepRequest) -> dict[str, list[str]]:
+def find_missing_input_partitions(core: CoalitionCore, request: StepRequest) -> dict[str, list[str]]:
     """The governed inputs of a step that have no version yet: the missing partitions, by whole asset id."""
-    slots = [(entry.asset, entry.partition) for entry in form.inputs]
-    realm = predict_environment(core, form.credential, form.ticket)
+    slots = [(entry.asset, entry.partition) for entry in request.inputs]
+    realm = predict_environment(core, request.credential, request.ticket)
     missing: dict[str, list[str]] = {}
     for asset, partition in find_missing_inputs(
-        core, slots, realm, collect_output_columns(core, form.outputs)
+        core, slots, realm, collect_output_columns(core, request.outputs)
     ):
         missing.setdefault(asset, []).append(partition)
     return missing
 
 
-def _build_assumed_input_state(core: CoalitionCore, case: EvaluationContext, asset: str) -> GovernanceState:
+def _build_assumed_input_state(
+    core: CoalitionCore, context: EvaluationContext, asset: str
+) -> GovernanceState:
     """The state of an input that was not made yet: its writer owns it, and it has the classes that policy gives it."""
-    governance = case.governance
-    follows = governance.edition >= Edition.THIRD
+    governance = context.governance
+    propagates_classes = governance.edition >= Edition.THIRD
     return GovernanceState(
         tier=GOVERNED_STEP_TIER,
-        realm=case.intent.header.realm,
-        owners=(core.holdings.epoch.find_asset_writer(asset) or core.identity.member,),
-        purpose=case.intent.body.purpose,
-        weight=ONE,
+        realm=context.intent.header.realm,
+        owners=(core.record_set.epoch.find_asset_writer(asset) or core.identity.member,),
+        purpose=context.intent.body.purpose,
+        weight=FULL_WEIGHT,
         data_classes=tuple(sorted({rule.data_class for rule in governance.list_asset_rules(asset)})),
         column_classes=pack_column_classes(governance, get_policy_column_classes(governance, asset))[
-            :TERMS_MAX
+            :STATE_ENTRIES_MAX
         ]
-        if follows
+        if propagates_classes
         else (),
-        vouched=bool(governance.get_active_recognitions(case.ask.body.t)),
+        vouched=bool(governance.get_active_recognitions(context.vote_request.body.t)),
     )
 
 
@@ -272,20 +288,20 @@ def _build_assumed_input(core: CoalitionCore, asset: str, state: GovernanceState
     """An input as if it had been made under a permit. Its record is neither kept nor sent, and names no permit."""
     body = MaterializationRecord(
         salt=NO_SALT,
-        intent=_NOBODY,
-        permit=_NOBODY,
-        start=_NOBODY,
+        intent=_PLACEHOLDER_ID,
+        permit=_PLACEHOLDER_ID,
+        start=_PLACEHOLDER_ID,
         asset=asset,
         generation=1,
         attempt=1,
-        content=Content(digest=_NOBODY, size=0, media_type=""),
-        metering=Metering(authority=_NOBODY),
+        content=Content(digest=_PLACEHOLDER_ID, size=0, media_type=""),
+        metering=Metering(authority=_PLACEHOLDER_ID),
     )
-    version = core.identity.author.create_verified_record(
-        core.holdings.directory,
+    version = core.identity.signing_identity.create_verified_record(
+        core.record_set.directory,
         body,
         core.clock.now(),
-        subject=(_NOBODY,),
+        subject=(_PLACEHOLDER_ID,),
         outcome="promoted",
         realm=state.realm,
         governance=state,
@@ -294,19 +310,26 @@ def _build_assumed_input(core: CoalitionCore, asset: str, state: GovernanceState
 
 
 def list_counting_warnings(
-    case: EvaluationContext, group: PartitionGroup, obligations: Sequence[Obligation]
+    context: EvaluationContext, group: PartitionGroup, obligations: Sequence[Obligation]
 ) -> list[str]:
     """Warn if an output probably has counts in a column, or persons, and the obligations count rows instead.
 
     The columns are those of the intent, and those that the policies list for the asset.
     """
-    listed = [column for rule in case.governance.list_asset_rules(group.asset) for column in rule.columns]
-    counting = [*filter(looks_like_count, group.columns), *(c.name for c in listed if is_count_column(c))]
+    policy_columns = [
+        column for rule in context.governance.list_asset_rules(group.asset) for column in rule.columns
+    ]
+    count_columns = [
+        *filter(looks_like_count, group.columns),
+        *(c.name for c in policy_columns if is_count_column(c)),
+    ]
     compared = get_min_count_columns(obligations)
-    doubts = [lint_unchecked_count(term, counting, compared) for term in obligations]
-    classes = dict.fromkeys(group.columns, "") | {column.name: column.column_class for column in listed}
-    doubts += (lint_uncounted_persons(term, obligations, classes) for term in obligations)
-    return list({code: message for code, message, _ in filter(None, doubts)}.values())
+    warnings = [lint_unchecked_count(obligation, count_columns, compared) for obligation in obligations]
+    classes = dict.fromkeys(group.columns, "") | {
+        column.name: column.column_class for column in policy_columns
+    }
+    warnings += (lint_uncounted_persons(obligation, obligations, classes) for obligation in obligations)
+    return list({code: message for code, message, _ in filter(None, warnings)}.values())
 
 
 @dataclass(frozen=True, slots=True)
@@ -319,132 +342,149 @@ class ReachabilityLimits:
 
 
 def _build_explain_response(
-    core: CoalitionCore, case: EvaluationContext, explanation: DeferralExplanation, reachable: frozenset[str]
+    core: CoalitionCore,
+    context: EvaluationContext,
+    explanation: DeferralExplanation,
+    reachable: frozenset[str],
 ) -> ExplainResponse:
-    judgement = explanation.judgement
-    if isinstance(judgement, EvaluationFault):
+    evaluation = explanation.evaluation
+    if isinstance(evaluation, EvaluationFault):
         return ExplainResponse(
-            outcome="defer", causes=[CodedReason(judgement.code, message=judgement.detail)]
+            outcome="defer", causes=[CodedReason(evaluation.code, message=evaluation.detail)]
         )
-    outcomes = [judged.outcome for judged in judgement.classes]
-    reach = compute_reachability_limits(core, judgement, reachable)
-    outcome = reach.outcome or compute_step_outcome(judgement)
+    outcomes = [group_evaluation.outcome for group_evaluation in evaluation.classes]
+    limits = compute_reachability_limits(core, evaluation, reachable)
+    outcome = limits.outcome or compute_step_outcome(evaluation)
     causes = select_causes_to_display(core, merge_reasons(*(verdict.causes for verdict in outcomes)), outcome)
     if any(need.code == VOUCHER for verdict in outcomes for need in verdict.needs):
-        causes += map(convert_cause_to_reason, core.carried.get_intent_causes(core, case.intent))
-    in_words = partial(add_review_details_to_needs, core, case.intent, judgements=judgement.classes)
-    needs = in_words(map(convert_need_to_reason, merge_reasons(*(outcome.needs for outcome in outcomes))))
+        causes += map(convert_cause_to_reason, core.voucher_state.get_intent_causes(core, context.intent))
+    describe_needs = partial(add_review_details_to_needs, core, context.intent, judgements=evaluation.classes)
+    needs = describe_needs(
+        map(convert_need_to_reason, merge_reasons(*(outcome.needs for outcome in outcomes)))
+    )
     return ExplainResponse(
         outcome=outcome,
         outputs=annotate_omitted_columns(
-            core, _predict_permitted_outputs(case, judgement), case.intent.body.classes, {}
+            core, _predict_permitted_outputs(context, evaluation), context.intent.body.classes, {}
         ),
-        causes=[*causes, *reach.causes],
-        needs=[*needs, *reach.needs],
-        lifts=[in_words(map(convert_need_to_reason, lift)) for lift in explanation.lifts],
+        causes=[*causes, *limits.causes],
+        needs=[*needs, *limits.needs],
+        lifts=[describe_needs(map(convert_need_to_reason, remedy)) for remedy in explanation.unblocking_sets],
         lifted=[
             _predict_permitted_outputs(
-                case,
+                context,
                 evaluate_vote_request(
-                    replace(case, granted=merge_assumed(case.granted, assume_needs_met(lift)))
+                    replace(
+                        context, assumed_needs=merge_assumed(context.assumed_needs, assume_needs_met(remedy))
+                    )
                 ),
             )
-            for lift in explanation.lifts
+            for remedy in explanation.unblocking_sets
         ],
         warnings=[
-            f"{group.asset}: {doubt}"
-            for group, verdict in zip(case.intent.body.classes, outcomes, strict=True)
-            for doubt in list_counting_warnings(case, group, verdict.obligations)
+            f"{group.asset}: {warning}"
+            for group, verdict in zip(context.intent.body.classes, outcomes, strict=True)
+            for warning in list_counting_warnings(context, group, verdict.obligations)
         ],
         weights=[
             AssetWeight(
                 asset=group.asset,
-                ppm=working.judgement.weight,
-                terms=[WeightComponent(*support) for support in working.supports],
-                checks=list(working.input_checks),
+                ppm=trace.judgement.weight,
+                terms=[WeightComponent(*support) for support in trace.supports],
+                checks=list(trace.input_checks),
             )
-            for group, working in zip(case.intent.body.classes, judgement.working.classes, strict=True)
+            for group, trace in zip(context.intent.body.classes, evaluation.trace.classes, strict=True)
         ],
     )
 
 
 def _predict_permitted_outputs(
-    case: EvaluationContext, judgement: Evaluation | EvaluationFault
+    context: EvaluationContext, evaluation: Evaluation | EvaluationFault
 ) -> list[PermittedOutput]:
-    classes = () if isinstance(judgement, EvaluationFault) else judgement.classes
+    classes = () if isinstance(evaluation, EvaluationFault) else evaluation.classes
     claims = [
         Claim(
             index=index,
-            mode=judged.outcome.mode,
-            extent=judged.outcome.extent,
-            state=judged.state,
-            obligations=judged.outcome.obligations,
-            live=judged.live,
+            mode=group_evaluation.outcome.mode,
+            extent=group_evaluation.outcome.extent,
+            state=group_evaluation.state,
+            obligations=group_evaluation.outcome.obligations,
+            live=group_evaluation.live,
         )
-        for index, judged in enumerate(classes)
-        if judged.outcome.mode.rank >= OutcomeKind.RESTRICT.rank
+        for index, group_evaluation in enumerate(classes)
+        if group_evaluation.outcome.mode.rank >= OutcomeKind.RESTRICT.rank
     ]
-    return build_outputs_from_claims(case.intent.body, claims, case.governance)
+    return build_outputs_from_claims(context.intent.body, claims, context.governance)
 
 
 def compute_reachability_limits(
-    core: CoalitionCore, judgement: Evaluation, reachable: frozenset[str]
+    core: CoalitionCore, evaluation: Evaluation, reachable: frozenset[str]
 ) -> ReachabilityLimits:
     """Without a reachable quorum, a step is held. A permitted step is deferred if a live owner is unreachable."""
-    epoch = core.holdings.epoch
+    epoch = core.record_set.epoch
     present = reachable & set(epoch.members)
     if len(present) < epoch.quorum:
         parameters: dict[str, int | str] = {"votes": len(present), "quorum": epoch.quorum}
         cause = CodedReason("no_quorum", parameters, message=format_cause("no_quorum", parameters))
         return ReachabilityLimits(causes=(cause,), outcome="held")
-    if compute_step_outcome(judgement) not in PERMITTED:
+    if compute_step_outcome(evaluation) not in PERMITTED_OUTCOMES:
         return ReachabilityLimits()
-    silent = sorted({owner for judged in judgement.classes for owner in judged.live} - present)
-    if not silent:
+    unreachable_owners = sorted(
+        {owner for group_evaluation in evaluation.classes for owner in group_evaluation.live} - present
+    )
+    if not unreachable_owners:
         return ReachabilityLimits()
     causes: list[CodedReason] = []
     needs: list[CodedReason] = []
-    for member in silent:
-        named: dict[str, int | str] = {"member": member}
+    for member in unreachable_owners:
+        member_parameters: dict[str, int | str] = {"member": member}
         cause_code = "owner_silent" if member in epoch.members else "owner_departed"
         need = "consent" if member in epoch.members else "membership"
-        causes.append(CodedReason(cause_code, named, message=format_cause(cause_code, named)))
-        needs.append(CodedReason(need, named, message=format_need(need, named)))
+        causes.append(
+            CodedReason(cause_code, member_parameters, message=format_cause(cause_code, member_parameters))
+        )
+        needs.append(CodedReason(need, member_parameters, message=format_need(need, member_parameters)))
     return ReachabilityLimits(causes=tuple(causes), needs=tuple(needs), outcome="defer")
 
 
 def _combine_explanations(
-    forms: Mapping[CoalitionCore, StepRequest], answers: Sequence[ExplainResponse]
+    requests: Mapping[CoalitionCore, StepRequest], responses: Sequence[ExplainResponse]
 ) -> ExplainResponse:
     """The meet of the explanations of a step's shares."""
-    if len(answers) <= 1:
-        return answers[0] if answers else ExplainResponse(outcome="ungoverned")
-    asked = [
-        frozenset((resolve_asset_id(core, o.asset), o.partition) for o in share.outputs)
-        for core, share in forms.items()
+    if len(responses) <= 1:
+        return responses[0] if responses else ExplainResponse(outcome="ungoverned")
+    requested_outputs = [
+        frozenset((resolve_asset_id(core, o.asset), o.partition) for o in coalition_request.outputs)
+        for core, coalition_request in requests.items()
     ]
-    outputs = list(intersect_permitted_outputs(asked, [part.outputs for part in answers]).values())
+    outputs = list(
+        intersect_permitted_outputs(requested_outputs, [part.outputs for part in responses]).values()
+    )
     # Each coalition that defers needs one of its lifts.
-    lifts = [part.lifts[0] for part in answers if part.lifts]
-    can_lift = bool(lifts) and all(part.lifts or part.outcome in PERMITTED for part in answers)
-    lifted = intersect_permitted_outputs(
-        asked, [part.lifted[0] if part.lifted else part.outputs for part in answers]
+    remedies = [part.lifts[0] for part in responses if part.lifts]
+    can_unblock = bool(remedies) and all(
+        part.lifts or part.outcome in PERMITTED_OUTCOMES for part in responses
+    )
+    unblocked_outputs = intersect_permitted_outputs(
+        requested_outputs, [part.lifted[0] if part.lifted else part.outputs for part in responses]
     )
     return replace(
-        answers[0],
+        responses[0],
         outcome=_combine_outcomes(
-            answers, outputs, is_whole=len(outputs) == len(set[OutputKey]().union(*asked))
+            responses,
+            outputs,
+            covers_all_outputs=len(outputs) == len(set[OutputKey]().union(*requested_outputs)),
         ),
         outputs=outputs,
-        causes=deduplicate_by_json(cause for part in answers for cause in part.causes),
-        needs=deduplicate_by_json(need for part in answers for need in part.needs),
-        lifts=[deduplicate_by_json(need for lift in lifts for need in lift)] if can_lift else [],
-        lifted=[list(lifted.values())] if can_lift else [],
+        causes=deduplicate_by_json(cause for part in responses for cause in part.causes),
+        needs=deduplicate_by_json(need for part in responses for need in part.needs),
+        lifts=[deduplicate_by_json(need for remedy in remedies for need in remedy)] if can_unblock else [],
+        lifted=[list(unblocked_outputs.values())] if can_unblock else [],
         weights=list(
-            {weighed.asset: weighed for part in reversed(answers) for weighed in part.weights}.values()
+            {weighed.asset: weighed for part in reversed(responses) for weighed in part.weights}.values()
         ),
-        inputs_supposed=sorted({name for part in answers for name in part.inputs_supposed}),
-        warnings=deduplicate_by_json(warning for part in answers for warning in part.warnings),
+        inputs_supposed=sorted({name for part in responses for name in part.inputs_supposed}),
+        warnings=deduplicate_by_json(warning for part in responses for warning in part.warnings),
     )
 
 
@@ -456,12 +496,12 @@ def _convert_error_to_deferral(refusal: RequestRefusedError, advice: str = "") -
 
 
 def _combine_outcomes(
-    answers: Sequence[ExplainResponse], outputs: Sequence[PermittedOutput], *, is_whole: bool
+    responses: Sequence[ExplainResponse], outputs: Sequence[PermittedOutput], *, covers_all_outputs: bool
 ) -> StepOutcome:
-    outcomes = {answer.outcome for answer in answers}
+    outcomes = {response.outcome for response in responses}
     if "held" in outcomes and "refuse" not in outcomes:
         return "held"
     if outputs:
-        is_unrestricted = is_whole and all(output.mode == "execute" for output in outputs)
+        is_unrestricted = covers_all_outputs and all(output.mode == "execute" for output in outputs)
         return "execute" if is_unrestricted and outcomes == {"execute"} else "restrict"
     return "defer" if "defer" in outcomes and "refuse" not in outcomes else "refuse"

@@ -20,21 +20,25 @@ from comity.node.intents.deciding.returned_column_tracking import is_possible_ex
 from comity.node.intents.drafting.drafts import is_governed
 
 
-def list_possible_exports(core: CoalitionCore, form: StepRequest) -> list[str]:
+def list_possible_exports(core: CoalitionCore, request: StepRequest) -> list[str]:
     """The whole ids of the outputs that are exports or seem to be."""
-    signs = {resolve_asset_id(core, output.asset): output.sign for output in form.outputs}
-    return sorted(asset for asset, sign in signs.items() if is_possible_export(core, asset, sign))
+    export_hints = {resolve_asset_id(core, output.asset): output.sign for output in request.outputs}
+    return sorted(
+        asset for asset, export_hint in export_hints.items() if is_possible_export(core, asset, export_hint)
+    )
 
 
-def iter_open_export_warnings(core: CoalitionCore, form: StepRequest) -> Iterator[str]:
+def iter_open_export_warnings(core: CoalitionCore, request: StepRequest) -> Iterator[str]:
     """Warn of the outputs that are `outgoing`, and for which no coalition has `keep`."""
     governing = [
-        (other, held)
+        (other, current_governance)
         for other in core.coalitions.list_active_cores()
-        if (held := other.holdings.get_governance())
+        if (current_governance := other.record_set.get_governance())
     ]
     by_command: dict[str, list[str]] = {}
-    for asset in sorted({resolve_asset_id(core, name) for name in {output.asset for output in form.outputs}}):
+    for asset in sorted(
+        {resolve_asset_id(core, name) for name in {output.asset for output in request.outputs}}
+    ):
         kinds = {
             other: kind for other, governance in governing if (kind := get_export_kind(governance, asset))
         }
@@ -54,13 +58,13 @@ def iter_open_export_warnings(core: CoalitionCore, form: StepRequest) -> Iterato
         )
 
 
-def block_ungoverned_exports(core: CoalitionCore, form: StepRequest) -> list[CodedReason]:
+def block_ungoverned_exports(core: CoalitionCore, request: StepRequest) -> list[CodedReason]:
     """The causes for which a step must not run although no policy covers it, and a note of each for the review.
 
     A governed step is stopped by its permit instead. Only the organization's own coalition, or its only one, stops.
     """
     present = core.coalitions.list_active_cores()
-    closing = next(
+    closed_coalition = next(
         (
             other
             for other in present
@@ -68,25 +72,25 @@ def block_ungoverned_exports(core: CoalitionCore, form: StepRequest) -> list[Cod
         ),
         None,
     )
-    if closing is None:
+    if closed_coalition is None:
         return []
-    signs = {resolve_asset_id(core, output.asset): output.sign for output in form.outputs}
+    export_hints = {resolve_asset_id(core, output.asset): output.sign for output in request.outputs}
     unmatched = {
-        asset: explain_export_indicator(core, asset, sign)
-        for asset, sign in signs.items()
-        if is_likely_export_without_entry(core, asset, sign)
+        asset: explain_export_indicator(core, asset, export_hint)
+        for asset, export_hint in export_hints.items()
+        if is_likely_export_without_entry(core, asset, export_hint)
     }
     if not unmatched:
         return []
-    if any(is_governed(other, form) for other in present):
+    if any(is_governed(other, request) for other in present):
         return []
     causes: list[CodedReason] = []
-    for asset, sign in sorted(unmatched.items()):
-        record_returned_columns(core, ReturnedColumns(asset, [], sign=sign))
+    for asset, export_hint in sorted(unmatched.items()):
+        record_returned_columns(core, ReturnedColumns(asset, [], sign=export_hint))
         message = (
-            f"{format_local_asset_name(core, asset)} looks like an export ({sign}),"
+            f"{format_local_asset_name(core, asset)} looks like an export ({export_hint}),"
             " but no policy entry specifies whether"
-            f" it is one. Run `{build_review_command(closing)}`"
+            f" it is one. Run `{build_review_command(closed_coalition)}`"
         )
         causes.append(CodedReason("export_unplaced", {"asset": asset}, message=message))
     return causes

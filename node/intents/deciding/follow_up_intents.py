@@ -25,67 +25,83 @@ from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
 from comity.node.intents.drafting.drafts import CoalitionStepRequest
 
 
-def register_second_intent(core: CoalitionCore, form: StepRequest, parts: Sequence[CoalitionDraft]) -> None:
+def register_second_intent(
+    core: CoalitionCore, request: StepRequest, drafts: Sequence[CoalitionDraft]
+) -> None:
     """Check that some drafts are for the work of the intent that they follow, and note their copies with that intent.
 
     Raises:
         Refused: `not_found`, `permit_of_another_run`, `form_invalid`, `input_without_lineage`.
     """
-    first = list_linked_intents(core, parse_hex_id(form.follows, "follows"))
-    groups = [group for linked in first for group in get_tracked_intent(*linked).intent.body.classes]
+    original_intents = list_linked_intents(core, parse_hex_id(request.follows, "follows"))
+    groups = [
+        group for linked in original_intents for group in get_tracked_intent(*linked).intent.body.classes
+    ]
     outputs = {group.asset for group in groups}
-    if not all(can_run_start_intent(*linked, form.run) for linked in first):
+    if not all(can_run_start_intent(*linked, request.run) for linked in original_intents):
         raise RequestRefusedError(
             "permit_of_another_run",
             "The earlier intent that this request refers to in `follows` was not requested by this run.",
         )
-    if not outputs.issuperset(resolve_asset_id(core, output.asset) for output in form.outputs):
+    if not outputs.issuperset(resolve_asset_id(core, output.asset) for output in request.outputs):
         raise RequestRefusedError(
             "form_invalid",
             "The earlier intent that this request refers to in `follows` has different outputs.",
             422,
         )
-    if not dict(first).keys() >= {part.core for part in parts}:
+    if not dict(original_intents).keys() >= {coalition_draft.core for coalition_draft in drafts}:
         raise _build_rerun_error(
             "The step is now governed by an additional coalition, which did not vote on its original intent."
         )
-    read = {slot for linked in first for slots in get_crossing_slots(*linked).values() for slot in slots}
-    read |= {
+    read_slots = {
+        slot
+        for linked in original_intents
+        for slots in get_crossing_slots(*linked).values()
+        for slot in slots
+    }
+    read_slots |= {
         (core.identity.member, group.asset, item.partition, item.generation)
         for group in groups
         for item in group.items
     }
-    for share in (part.form for part in parts if isinstance(part.form, CoalitionStepRequest)):
-        if newer := {slot for slots in share.crossed.values() for slot in slots} - read:
+    for coalition_request in (
+        coalition_draft.request
+        for coalition_draft in drafts
+        if isinstance(coalition_draft.request, CoalitionStepRequest)
+    ):
+        if newer := {slot for slots in coalition_request.crossed.values() for slot in slots} - read_slots:
             _, asset, _, _ = min(newer)
             raise _build_rerun_error(f"A new version of {asset} was materialized after the step read it.")
-    coalition, intent = first[0]
+    coalition, intent = original_intents[0]
     if (row := coalition.store.get_intent(intent)) is not None:
-        state = replace(decode_intent_state(row.state), later_copies=form.column_copies)
+        state = replace(decode_intent_state(row.state), later_copies=request.column_copies)
         coalition.store.save_intent(replace(row, state=state.encode()))
 
 
-def _build_rerun_error(why: str) -> RequestRefusedError:
-    return RequestRefusedError("input_without_lineage", why, 409, "Run the step again.")
+def _build_rerun_error(message: str) -> RequestRefusedError:
+    return RequestRefusedError("input_without_lineage", message, 409, "Run the step again.")
 
 
 def resume_second_intent_drafts(
-    core: CoalitionCore, form: StepRequest, defaults: StepDefaults, parts: Sequence[CoalitionDraft]
+    core: CoalitionCore, request: StepRequest, defaults: StepDefaults, drafts: Sequence[CoalitionDraft]
 ) -> Sequence[CoalitionDraft]:
     """The drafts of the open second intent of an equal step, if there is one; otherwise the step's own drafts."""
-    latest = parts
-    while len(copies := _find_discovered_column_copies(latest[0])) > len(latest[0].form.column_copies):
-        latest = draft_step_intents(core, replace(form, column_copies=copies), defaults)
-    if latest is parts:
-        return parts
-    is_open = all(find_resumable_intent(part.core, part.chosen.draft, part.form) for part in latest)
-    return latest if is_open else parts
+    latest = drafts
+    while len(copies := _find_discovered_column_copies(latest[0])) > len(latest[0].request.column_copies):
+        latest = draft_step_intents(core, replace(request, column_copies=copies), defaults)
+    if latest is drafts:
+        return drafts
+    is_open = all(
+        find_resumable_intent(coalition_draft.core, coalition_draft.chosen.draft, coalition_draft.request)
+        for coalition_draft in latest
+    )
+    return latest if is_open else drafts
 
 
-def _find_discovered_column_copies(part: CoalitionDraft) -> list[ColumnCopy]:
+def _find_discovered_column_copies(coalition_draft: CoalitionDraft) -> list[ColumnCopy]:
     """The copies that an equal step has found under today's policies. Another policy may call such a column plain."""
-    core = part.core
-    for row in core.store.list_intents(dedup=part.chosen.draft.dedup):
+    core = coalition_draft.core
+    for row in core.store.list_intents(dedup=coalition_draft.chosen.draft.dedup):
         copies = decode_intent_state(row.state).later_copies if row.status == "permitted" else []
         if copies and all(_has_same_policies(*linked) for linked in list_linked_intents(core, row.intent)):
             return copies
@@ -96,4 +112,6 @@ def _has_same_policies(core: CoalitionCore, intent: bytes) -> bool:
     tracked = core.requester.get_tracked_intent(intent)
     if tracked is None or tracked.permit is None:
         return False
-    return core.holdings.epochs[tracked.permit.body.epoch].body.policies == core.holdings.epoch.body.policies
+    return (
+        core.record_set.epochs[tracked.permit.body.epoch].body.policies == core.record_set.epoch.body.policies
+    )

@@ -15,7 +15,7 @@ from comity.attestation.authority.credentials import (
 )
 from comity.attestation.authority.findings import Finding
 from comity.attestation.state_machines.requester import IntentWithdrawn
-from comity.attestation.state_machines.tracked_intent import ENDED, UNDECIDED
+from comity.attestation.state_machines.tracked_intent import FINAL_STATUSES, UNDECIDED_STATUSES
 from comity.attestation.state_machines.voucher_lookup import iter_valid_vouchers
 from comity.node.access_checks.authorization import needs_new_decision
 from comity.node.access_checks.request import CoalitionPermit
@@ -36,7 +36,7 @@ from comity.node.derived_state.evidence import (
 )
 from comity.node.intents.drafting.attestations import replace_evidence, sign_attestation
 from comity.node.intents.drafting.drafts import (
-    RUN_CHARS,
+    RUN_ID_CHARS_MAX,
     CoalitionStepRequest,
     IntentDraft,
     build_draft_evaluation_context,
@@ -51,7 +51,7 @@ from comity.protocol.decision_inputs.extracts import ORCHESTRATOR
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
-ASKED_TOGETHER_MAX: Final = 64
+RENEWAL_BATCH_MAX: Final = 64
 """Intents of one run that are asked for again together at most, after their permits ran out."""
 
 
@@ -70,12 +70,12 @@ def _renew_evidence(core: CoalitionCore, intent: bytes, context: StepMeasurement
     tracked = core.requester.get_tracked_intent(intent)
     if tracked is None or context is None or has_device_evidence(core, context):
         return
-    will_ask = tracked.standing != "permitted" or has_lapsed_permit(core, intent)
+    will_request_votes = tracked.status != "permitted" or has_lapsed_permit(core, intent)
     # If it was never asked for, it may wait for the device of a process that has failed.
     if (
-        not tracked.asks
+        not tracked.request_count
         or has_different_evidence(core, tracked, context)
-        or (will_ask and needs_fresh_evidence(core, tracked))
+        or (will_request_votes and needs_fresh_evidence(core, tracked))
     ):
         sources = collect_source_digests(tracked.intent.body.classes)
         replace_evidence(core, intent, sign_attestation(core, intent, context, sources))
@@ -83,9 +83,9 @@ def _renew_evidence(core: CoalitionCore, intent: bytes, context: StepMeasurement
 
 def submit_or_resume_intent(
     core: CoalitionCore,
-    form: StepRequest,
+    request: StepRequest,
     chosen: ChosenDraft,
-    known: bytes | None,
+    resumed_intent: bytes | None,
     together_with: Sequence[bytes],
 ) -> bytes:
     """File the draft of a step, unless the step resumes an intent. Returns the id of its intent.
@@ -94,42 +94,44 @@ def submit_or_resume_intent(
         known: the intent that it resumes, as `resumable` finds it.
         together_with: the intents of the step in all of its coalitions, if there are several.
     """
-    drafted, linked = chosen.draft, [intent.hex() for intent in together_with]
-    if known is not None:
-        row = core.store.get_intent(known) if linked else None
+    intent_draft, linked = chosen.draft, [intent.hex() for intent in together_with]
+    if resumed_intent is not None:
+        row = core.store.get_intent(resumed_intent) if linked else None
         if row is not None and (state := decode_intent_state(row.state)).together_with != linked:
             core.store.save_intent(replace(row, state=replace(state, together_with=linked).encode()))
-        _allow_run_to_start(core, known, form.run)
-        _renew_evidence(core, known, form.context)
-        _retry_vote_after_clock_skew(core, known)
-        return known
-    origins = form.crossed.items() if isinstance(form, CoalitionStepRequest) else ()
+        _allow_run_to_start(core, resumed_intent, request.run)
+        _renew_evidence(core, resumed_intent, request.context)
+        _retry_vote_after_clock_skew(core, resumed_intent)
+        return resumed_intent
+    origins = request.crossed.items() if isinstance(request, CoalitionStepRequest) else ()
     crossed = {origin.hex(): list(slots) for origin, slots in origins}
     # Only the ticket is noted: evidence names its intent and is found by that.
-    ticket = next((r.id for r in drafted.offered if r.header.kind == "launch_ticket"), b"")
+    ticket = next((r.id for r in intent_draft.attached_records if r.header.kind == "launch_ticket"), b"")
     row = IntentRow(
-        intent=drafted.intent.id,
-        run=get_original_run_id(form),
-        step=form.step,
-        dedup=drafted.dedup,
+        intent=intent_draft.intent.id,
+        run=get_original_run_id(request),
+        step=request.step,
+        dedup=intent_draft.dedup,
         status="asking",
         state=IntentState(
-            ticket, list(chosen.tried), form.together, {}, linked, crossed, form.column_copies
+            ticket, list(chosen.trials), request.together, {}, linked, crossed, request.column_copies
         ).encode(),
         updated=core.clock.now(),
     )
     # In one batch: a row is useless without its intent, and nobody would pursue an intent without its row.
     with core.store.open_batch():
         core.store.save_intent(row)
-        if form.sources is not None and form.orchestrator != ORCHESTRATOR:
-            store_file_lists(core, form.sources, resolve_output_asset_ids(core, form))
-        waits = {
-            "attests": has_device_evidence(core, form.context),
-            "collects": _lacks_vouchers(core, drafted),
+        if request.sources is not None and request.orchestrator != ORCHESTRATOR:
+            store_file_lists(core, request.sources, resolve_output_asset_ids(core, request))
+        wait_flags = {
+            "attests": has_device_evidence(core, request.context),
+            "collects": _lacks_vouchers(core, intent_draft),
         }
-        core.submit_intent(drafted.intent, drafted.offered, together=form.together, **waits)
-        _allow_run_to_start(core, drafted.intent.id, form.run)
-    return drafted.intent.id
+        core.submit_intent(
+            intent_draft.intent, intent_draft.attached_records, together=request.together, **wait_flags
+        )
+        _allow_run_to_start(core, intent_draft.intent.id, request.run)
+    return intent_draft.intent.id
 
 
 def _retry_vote_after_clock_skew(core: CoalitionCore, intent: bytes) -> None:
@@ -139,53 +141,57 @@ def _retry_vote_after_clock_skew(core: CoalitionCore, intent: bytes) -> None:
         core.retry_vote_request(intent)
 
 
-def _lacks_vouchers(core: CoalitionCore, drafted: IntentDraft) -> bool:
+def _lacks_vouchers(core: CoalitionCore, intent_draft: IntentDraft) -> bool:
     """Whether a voucher can be collected that the node does not hold yet."""
-    if not drafted.vouchable:
+    if not intent_draft.vouchable:
         return False
-    held = iter_valid_vouchers(core.holdings, core.identity.member, core.clock.now())
-    return bool(drafted.vouchable.difference(*(voucher.record.body.statement.entries for voucher in held)))
+    vouchers = iter_valid_vouchers(core.record_set, core.identity.member, core.clock.now())
+    return bool(
+        intent_draft.vouchable.difference(*(voucher.record.body.statement.entries for voucher in vouchers))
+    )
 
 
-def find_resumable_intent(core: CoalitionCore, drafted: IntentDraft, form: StepRequest) -> bytes | None:
+def find_resumable_intent(
+    core: CoalitionCore, intent_draft: IntentDraft, request: StepRequest
+) -> bytes | None:
     """The intent that a step resumes: that of the work which it continues, its own, or else an open and equal one.
 
     Equal intents have the same slots, code, configuration and inputs. A permitted intent is open until its slots are
     filled. A permit is for one run, so it is skipped if another run has begun, or was answered with it and still runs.
     An intent is also skipped if the step's ticket does not cover it, or if new reviews may permit more outputs.
     """
-    open_intent = _find_unfinished_intent(core, drafted, form)
+    open_intent = _find_unfinished_intent(core, intent_draft, request)
     if open_intent is not None:
         return open_intent
-    equal = dict.fromkeys((drafted.dedup, drafted.dedup_before))
-    for row in (row for dedup in equal for row in core.store.list_intents(dedup=dedup)):
-        is_same_step = row.run == get_original_run_id(form) and row.step == form.step
-        if not is_same_step and row.status in ENDED:
+    dedup_keys = dict.fromkeys((intent_draft.dedup, intent_draft.legacy_dedup))
+    for row in (row for dedup in dedup_keys for row in core.store.list_intents(dedup=dedup)):
+        is_same_step = row.run == get_original_run_id(request) and row.step == request.step
+        if not is_same_step and row.status in FINAL_STATUSES:
             # A schedule may have been refused the same very often.
             continue
         tracked = core.requester.get_tracked_intent(row.intent)
-        if tracked is None or tracked.standing == "withdrawn":
+        if tracked is None or tracked.status == "withdrawn":
             continue
         if tracked.is_from_future(core.clock.now()):
             continue
         if is_same_step:
             return row.intent
-        if row.run not in form.resumes and not _has_covering_ticket(core, drafted, tracked.intent):
+        if row.run not in request.resumes and not _has_covering_ticket(core, intent_draft, tracked.intent):
             continue
-        if tracked.standing == "permitted" and any(
-            can_run_start_intent(core, row.intent, run) for run in form.going
+        if tracked.status == "permitted" and any(
+            can_run_start_intent(core, row.intent, run) for run in request.going
         ):
             continue
         if _could_new_reviews_permit_more(core, tracked.intent, tracked.permit):
             continue
-        if tracked.standing in ENDED:
+        if tracked.status in FINAL_STATUSES:
             continue
         if tracked.is_too_old(core.clock.now()):
             # Its next ask would only end it.
             continue
-        permit, runs = tracked.permit, {form.run, *form.resumes}
+        permit, runs = tracked.permit, {request.run, *request.resumes}
         if permit is None or not is_started_by_other_run(
-            core.holdings.list_permit_records(permit.id), permit.id, runs
+            core.record_set.list_permit_records(permit.id), permit.id, runs
         ):
             open_intent = open_intent or row.intent
     return open_intent
@@ -199,60 +205,72 @@ def _could_new_reviews_permit_more(
     An intent with an approval is kept, because a new intent would need another.
     """
     if permit is None or any(
-        note.header.outcome == "approved" for note in core.holdings.list_by_subject(intent.id)
+        record.header.outcome == "approved" for record in core.record_set.list_by_subject(intent.id)
     ):
         return False
     claimed = {claim.index for claim in permit.body.claims}
-    left = (group.source for index, group in enumerate(intent.body.classes) if index not in claimed)
-    return any(core.holdings.list_by_subject(source) for source in left if source)
+    unpermitted_sources = (
+        group.source for index, group in enumerate(intent.body.classes) if index not in claimed
+    )
+    return any(core.record_set.list_by_subject(source) for source in unpermitted_sources if source)
 
 
-def _has_covering_ticket(core: CoalitionCore, drafted: IntentDraft, other: AnyRecord) -> bool:
+def _has_covering_ticket(core: CoalitionCore, intent_draft: IntentDraft, other: AnyRecord) -> bool:
     """Whether a run could ask by itself for what another run has asked for. Its own launch ticket has to cover that.
 
     Otherwise a copied or narrower ticket would be as good as the one that was signed for the other run.
     """
-    own, others = drafted.intent.header.subject, other.header.subject
+    own, others = intent_draft.intent.header.subject, other.header.subject
     if own == others:
         return not own
-    case = build_draft_evaluation_context(core, drafted)
-    intent, t, governance = case.intent, case.ask.body.t, case.governance
+    evaluation_context = build_draft_evaluation_context(core, intent_draft)
+    intent, t, governance = (
+        evaluation_context.intent,
+        evaluation_context.vote_request.body.t,
+        evaluation_context.governance,
+    )
     chain = verify_credential_chain(
-        intent.body.credential, case.relied, governance.epoch, governance.taxonomy, t
+        intent.body.credential,
+        evaluation_context.dependency_records,
+        governance.epoch,
+        governance.taxonomy,
+        t,
     )
     return isinstance(chain, CredentialChain) and not isinstance(
-        find_launch_ticket(intent, chain, case.relied, t), Finding
+        find_launch_ticket(intent, chain, evaluation_context.dependency_records, t), Finding
     )
 
 
-def _find_unfinished_intent(core: CoalitionCore, drafted: IntentDraft, form: StepRequest) -> bytes | None:
+def _find_unfinished_intent(
+    core: CoalitionCore, intent_draft: IntentDraft, request: StepRequest
+) -> bytes | None:
     """The intent under which the work that a step continues was begun last; None if that work is done.
 
     The intent has the same code, authority and purpose. If somebody executes another person's run again, that run gets
     an intent of its own.
     """
-    if not form.goes_on:
+    if not request.goes_on:
         return None
-    wanted = _compute_work_key(decode_body(drafted.intent))
+    work_key = _compute_work_key(decode_body(intent_draft.intent))
     # Other ids belong to no run, and the store could not look for them.
-    runs = [run[:RUN_CHARS] for run in form.goes_on if run.isprintable()]
-    intents = [row.intent for run in runs for row in core.store.list_intents(run=run, step=form.step)]
+    runs = [run[:RUN_ID_CHARS_MAX] for run in request.goes_on if run.isprintable()]
+    intents = [row.intent for run in runs for row in core.store.list_intents(run=run, step=request.step)]
     intents += [row.intent for run in runs for row in core.store.list_run_rows(run) if row.intent]
-    begun: dict[bytes, int] = {}
+    start_times: dict[bytes, int] = {}
     for intent in intents:
         tracked = core.requester.get_tracked_intent(intent)
         if (
             tracked is None
             or tracked.current_permit is None
             or tracked.is_from_future(core.clock.now())
-            or _compute_work_key(tracked.intent.body) != wanted
+            or _compute_work_key(tracked.intent.body) != work_key
         ):
             continue
-        about = core.holdings.list_permit_records(tracked.current_permit.id)
-        starts = [r.header.at for r in about if isinstance(r.body, Start) and r.body.run.run in runs]
-        if starts and not any(r.header.outcome == "promoted" for r in about):
-            begun[intent] = max(starts)
-    return max(begun, key=begun.__getitem__, default=None)
+        permit_records = core.record_set.list_permit_records(tracked.current_permit.id)
+        starts = [r.header.at for r in permit_records if isinstance(r.body, Start) and r.body.run.run in runs]
+        if starts and not any(r.header.outcome == "promoted" for r in permit_records):
+            start_times[intent] = max(starts)
+    return max(start_times, key=start_times.__getitem__, default=None)
 
 
 def _compute_work_key(intent: Any) -> tuple[object, ...]:
@@ -263,7 +281,7 @@ def _compute_work_key(intent: Any) -> tuple[object, ...]:
 def _allow_run_to_start(core: CoalitionCore, intent: bytes, run: str) -> None:
     """Remember that a run was answered with an intent that names another run."""
     if not can_run_start_intent(core, intent, run):
-        core.store.save_run(RunRow(run[:RUN_CHARS], intent, updated=core.clock.now()))
+        core.store.save_run(RunRow(run[:RUN_ID_CHARS_MAX], intent, updated=core.clock.now()))
 
 
 def can_run_start_intent(core: CoalitionCore, intent: bytes, run: str) -> bool:
@@ -271,20 +289,22 @@ def can_run_start_intent(core: CoalitionCore, intent: bytes, run: str) -> bool:
 
     Knowing the id of an intent is not enough to take its permit away from the run that waits for it.
     """
-    asked = core.holdings.get(intent, Intent)
-    if asked is not None and asked.body.run.run in ("", run[:RUN_CHARS]):
+    intent_record = core.record_set.get(intent, Intent)
+    if intent_record is not None and intent_record.body.run.run in ("", run[:RUN_ID_CHARS_MAX]):
         return True
     try:
         run.encode()
     except UnicodeEncodeError:
         # No record could hold this id, so no run with it has asked.
         return False
-    return any(row.intent == intent for row in core.store.list_run_rows(run[:RUN_CHARS]))
+    return any(row.intent == intent for row in core.store.list_run_rows(run[:RUN_ID_CHARS_MAX]))
 
 
-def is_started_by_other_run(about: Iterable[AnyRecord], permit: bytes, runs: Collection[str]) -> bool:
+def is_started_by_other_run(
+    permit_records: Iterable[AnyRecord], permit: bytes, runs: Collection[str]
+) -> bool:
     """Whether the records about a permit show that a run which is not among `runs` has begun its work."""
-    starts = (r.body for r in about if isinstance(r.body, Start))
+    starts = (r.body for r in permit_records if isinstance(r.body, Start))
     return any(start.permit == permit and start.run.run not in runs for start in starts)
 
 
@@ -311,7 +331,7 @@ def _find_lapsed_intents_in_run(core: CoalitionCore, intent: bytes) -> list[byte
         and has_lapsed_permit(core, other.intent)
         and not has_work_started(core, other.intent)
     )
-    return list(islice(lapsed, ASKED_TOGETHER_MAX - 1))
+    return list(islice(lapsed, RENEWAL_BATCH_MAX - 1))
 
 
 def has_work_started(core: CoalitionCore, intent: bytes) -> bool:
@@ -319,7 +339,7 @@ def has_work_started(core: CoalitionCore, intent: bytes) -> bool:
     tracked = core.requester.get_tracked_intent(intent)
     permit = tracked.permit if tracked is not None else None
     return permit is not None and any(
-        isinstance(r.body, Start) for r in core.holdings.list_permit_records(permit.id)
+        isinstance(r.body, Start) for r in core.record_set.list_permit_records(permit.id)
     )
 
 
@@ -336,14 +356,16 @@ def withdraw_intent(core: CoalitionCore, intent: bytes) -> WithdrawalResponse:
         raise RequestRefusedError(
             "not_found", f"This node has no pending intent with the ID {intent.hex()[:16]}.", 404
         )
-    if tracked.standing not in UNDECIDED:
+    if tracked.status not in UNDECIDED_STATUSES:
         raise RequestRefusedError(
             "intent_decided",
-            f"Intent {intent.hex()[:16]} is already {tracked.standing}. Only undecided intents can be"
+            f"Intent {intent.hex()[:16]} is already {tracked.status}. Only undecided intents can be"
             " withdrawn.",
         )
-    back = Revocation(salt=NO_SALT, reason="withdrawn")
-    record = core.identity.author.create_record("revocation", back, core.clock.now(), subject=(intent,))
+    revocation = Revocation(salt=NO_SALT, reason="withdrawn")
+    record = core.identity.signing_identity.create_record(
+        "revocation", revocation, core.clock.now(), subject=(intent,)
+    )
     # In one batch: otherwise the next process could take up the intent again, or partners would be shown it for ever.
     with core.store.open_batch(durable=True):
         core.dispatch_requester_event(IntentWithdrawn(intent))

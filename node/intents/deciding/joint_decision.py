@@ -23,7 +23,7 @@ from comity.node.client.step_schemas import (
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import get_crossing_slots
 from comity.node.derived_state.exports import merge_export_terms
-from comity.node.derived_state.step_responses import PERMITTED, UNSETTLED, WITHDRAWN
+from comity.node.derived_state.step_responses import PENDING_OUTCOMES, PERMITTED_OUTCOMES, WITHDRAWN_CAUSE
 from comity.node.messages.coded_reasons import convert_cause_to_reason
 from comity.protocol.bodies.execution import Claim, PartitionGroup
 from comity.protocol.bodies.outcome import (
@@ -38,15 +38,15 @@ from comity.protocol.bodies.outcome import (
     merge_reasons,
 )
 from comity.protocol.decision_inputs.column_classes import KEY_BYTES
-from comity.protocol.decision_inputs.value_obligations import LISTS
+from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
 T = TypeVar("T")
 OutputKey: TypeAlias = tuple[str, str]
 """An asset and a partition."""
-PATIENCE_S: Final = 15
+QUORUM_GRACE_S: Final = 15
 """How long permitted outputs wait for others whose coalition has no quorum in reach. A node restarts in less."""
-_VOTES: Final = ("refuse", "defer", "restrict", "execute")
+_VOTE_ORDER: Final = ("refuse", "defer", "restrict", "execute")
 
 
 @dataclass(frozen=True)
@@ -55,7 +55,7 @@ class CoalitionDecision:
 
     core: CoalitionCore
     tracked: TrackedIntent
-    answer: StepResponse
+    response: StepResponse
 
     @cached_property
     def requested_outputs(self) -> frozenset[OutputKey]:
@@ -68,80 +68,88 @@ class CoalitionDecision:
         """The outputs that the coalition has neither permitted nor refused yet."""
         return (
             self.requested_outputs
-            if self.answer.outcome in UNSETTLED
-            else collect_output_keys(self.answer.left_waiting)
+            if self.response.outcome in PENDING_OUTCOMES
+            else collect_output_keys(self.response.left_waiting)
         )
 
     @property
     def is_decision_imminent(self) -> bool:
         """Whether its votes may come soon."""
-        is_recent = self.core.clock.now() < self.tracked.intent.header.at + PATIENCE_S
-        return self.tracked.standing == "asking" or (self.tracked.standing == "held" and is_recent)
+        is_recent = self.core.clock.now() < self.tracked.intent.header.at + QUORUM_GRACE_S
+        return self.tracked.status == "asking" or (self.tracked.status == "held" and is_recent)
 
 
 def collect_output_keys(outputs: Iterable[PermittedOutput | PartitionReference]) -> frozenset[OutputKey]:
     return frozenset((output.asset, output.partition) for output in outputs)
 
 
-def combine_coalition_decisions(decided: Sequence[CoalitionDecision], *, by_asset: bool) -> StepResponse:
+def combine_coalition_decisions(decisions: Sequence[CoalitionDecision], *, by_asset: bool) -> StepResponse:
     """The meet of the answers. It names the first intent, or the one that waits or was refused, and no permit."""
-    answers = [part.answer for part in decided]
-    permitted, waiting = _find_permitted_and_pending_outputs(decided)
-    outcome = _compute_joint_outcome(decided, permitted, waiting)
-    goes_on, waits = outcome in PERMITTED, outcome in UNSETTLED
+    responses = [part.response for part in decisions]
+    permitted, waiting = _find_permitted_and_pending_outputs(decisions)
+    outcome = _compute_joint_outcome(decisions, permitted, waiting)
+    is_permitted, is_pending = outcome in PERMITTED_OUTCOMES, outcome in PENDING_OUTCOMES
     return replace(
-        answers[0],
-        intent=answers[0].intent if goes_on else _select_decisive_responses(answers, outcome)[0].intent,
+        responses[0],
+        intent=responses[0].intent
+        if is_permitted
+        else _select_decisive_responses(responses, outcome)[0].intent,
         outcome=outcome,
-        outputs=list(permitted.values()) if goes_on else [],
+        outputs=list(permitted.values()) if is_permitted else [],
         permit="",
         expires=0,
-        causes=_collect_decisive_causes(answers, outcome),
-        needs=deduplicate_by_json(need for answer in answers for need in answer.needs) if waits else [],
-        votes=_combine_member_votes(answers),
-        left_waiting=[PartitionReference(*place) for place in sorted(waiting)] if goes_on else [],
-        left_out=[out for answer in answers for out in answer.left_out] if by_asset or not waits else [],
-        attest=not goes_on and any(answer.attest for answer in answers),
-        records_unbound=all(answer.records_unbound for answer in answers),
-        holds_sources=any(answer.holds_sources for answer in answers),
+        causes=_collect_decisive_causes(responses, outcome),
+        needs=deduplicate_by_json(need for response in responses for need in response.needs)
+        if is_pending
+        else [],
+        votes=_combine_member_votes(responses),
+        left_waiting=[PartitionReference(*output_key) for output_key in sorted(waiting)]
+        if is_permitted
+        else [],
+        left_out=[out for response in responses for out in response.left_out]
+        if by_asset or not is_pending
+        else [],
+        attest=not is_permitted and any(response.attest for response in responses),
+        records_unbound=all(response.records_unbound for response in responses),
+        holds_sources=any(response.holds_sources for response in responses),
     )
 
 
 def _find_permitted_and_pending_outputs(
-    decided: Sequence[CoalitionDecision],
+    decisions: Sequence[CoalitionDecision],
 ) -> tuple[dict[OutputKey, PermittedOutput], set[OutputKey]]:
     """The outputs that all of their deciders permit, and those that one leaves open and none has refused."""
     permitted = intersect_permitted_outputs(
-        [part.requested_outputs for part in decided], [part.answer.outputs for part in decided]
+        [part.requested_outputs for part in decisions], [part.response.outputs for part in decisions]
     )
-    waiting = {place for part in decided for place in part.undecided_outputs}
-    for decision in decided:
+    waiting = {output_key for part in decisions for output_key in part.undecided_outputs}
+    for decision in decisions:
         refused = (
             decision.requested_outputs
             - decision.undecided_outputs
-            - collect_output_keys(decision.answer.outputs)
+            - collect_output_keys(decision.response.outputs)
         )
         waiting -= refused
     # An output needs the outputs that it is made from. Its coalition cannot know that another one has left one out.
-    parents = _map_output_dependencies(decided)
+    parents = _map_output_dependencies(decisions)
     while True:
         assets = {asset for asset, _ in permitted}
         orphans = [(asset, partition) for asset, partition in permitted if not parents[asset] <= assets]
         if not orphans:
             return permitted, waiting
-        awaited = {asset for asset, _ in waiting}
+        pending_assets = {asset for asset, _ in waiting}
         for asset, partition in orphans:
             del permitted[asset, partition]
-            if parents[asset] & awaited:
+            if parents[asset] & pending_assets:
                 waiting.add((asset, partition))
 
 
-def _map_output_dependencies(decided: Sequence[CoalitionDecision]) -> dict[str, set[str]]:
+def _map_output_dependencies(decisions: Sequence[CoalitionDecision]) -> dict[str, set[str]]:
     """The outputs of a step that each of its outputs is made from, also across a border."""
-    groups = [group for part in decided for group in part.tracked.intent.body.classes]
+    groups = [group for part in decisions for group in part.tracked.intent.body.classes]
     outputs = {(group.asset, item.partition, item.generation) for group in groups for item in group.items}
     parents: dict[str, set[str]] = {group.asset: set() for group in groups}
-    for decision in decided:
+    for decision in decisions:
         intent = decision.tracked.intent
         crossed = get_crossing_slots(decision.core, intent.id)
         for group in intent.body.classes:
@@ -152,80 +160,87 @@ def _map_output_dependencies(decided: Sequence[CoalitionDecision]) -> dict[str, 
 
 
 def _compute_joint_outcome(
-    decided: Sequence[CoalitionDecision],
+    decisions: Sequence[CoalitionDecision],
     permitted: Mapping[OutputKey, PermittedOutput],
     waiting: set[OutputKey],
 ) -> StepOutcome:
     """Wait for open outputs only if none is permitted, the step is indivisible, or votes may come soon."""
-    unsettled = {part.answer.outcome for part in decided} & UNSETTLED
-    is_indivisible = decided[0].tracked.together
-    is_worth_waiting = not permitted or is_indivisible or any(part.is_decision_imminent for part in decided)
+    unsettled = {part.response.outcome for part in decisions} & PENDING_OUTCOMES
+    is_indivisible = decisions[0].tracked.together
+    is_worth_waiting = not permitted or is_indivisible or any(part.is_decision_imminent for part in decisions)
     if waiting and unsettled and is_worth_waiting:
         return "held" if "held" in unsettled else "defer"
     if not permitted:
         return "refuse"
-    is_whole = all(part.requested_outputs <= permitted.keys() for part in decided)
+    covers_all_outputs = all(part.requested_outputs <= permitted.keys() for part in decisions)
     is_unrestricted = all(output.mode == "execute" for output in permitted.values())
-    return "execute" if is_whole and is_unrestricted else "restrict"
+    return "execute" if covers_all_outputs and is_unrestricted else "restrict"
 
 
 def _select_decisive_responses(
-    answers: Sequence[StepResponse], outcome: StepOutcome
+    responses: Sequence[StepResponse], outcome: StepOutcome
 ) -> Sequence[StepResponse]:
     """The answers that have led to an outcome. Those that the node has only withdrawn come last."""
-    leading = [answer for answer in answers if (answer.outcome in UNSETTLED) == (outcome in UNSETTLED)]
+    decisive = [
+        response
+        for response in responses
+        if (response.outcome in PENDING_OUTCOMES) == (outcome in PENDING_OUTCOMES)
+    ]
     if outcome == "refuse":
-        leading = [answer for answer in answers if answer.outcome == "refuse"] or leading
-    return sorted(leading, key=lambda answer: WITHDRAWN in answer.causes) or answers
+        decisive = [response for response in responses if response.outcome == "refuse"] or decisive
+    return sorted(decisive, key=lambda response: WITHDRAWN_CAUSE in response.causes) or responses
 
 
-def _collect_decisive_causes(answers: Sequence[StepResponse], outcome: StepOutcome) -> list[CodedReason]:
+def _collect_decisive_causes(responses: Sequence[StepResponse], outcome: StepOutcome) -> list[CodedReason]:
     """The causes of the coalitions whose answers have led to an outcome."""
     causes = deduplicate_by_json(
-        cause for answer in _select_decisive_responses(answers, outcome) for cause in answer.causes
+        cause for response in _select_decisive_responses(responses, outcome) for cause in response.causes
     )
     # The node itself withdraws the other intents of a step that is refused, or that goes on without them.
-    judged = [cause for cause in causes if cause != WITHDRAWN]
+    voted_causes = [cause for cause in causes if cause != WITHDRAWN_CAUSE]
     if outcome != "refuse":
-        return judged
-    if any(answer.outcome == "refuse" for answer in answers):
-        return judged or causes
+        return voted_causes
+    if any(response.outcome == "refuse" for response in responses):
+        return voted_causes or causes
     # No coalition refuses, but their permits have nothing in common.
-    return [*(judged or causes), convert_cause_to_reason(Cause(code="extent_empty"))]
+    return [*(voted_causes or causes), convert_cause_to_reason(Cause(code="extent_empty"))]
 
 
-def _combine_member_votes(answers: Sequence[StepResponse]) -> dict[str, str]:
+def _combine_member_votes(responses: Sequence[StepResponse]) -> dict[str, str]:
     """For each member its lowest vote in any coalition. A missing vote is the lowest."""
 
     def rank_vote(vote: str) -> int:
-        return _VOTES.index(vote) if vote in _VOTES else -1
+        return _VOTE_ORDER.index(vote) if vote in _VOTE_ORDER else -1
 
-    members = sorted({member for part in answers for member in part.votes})
-    return {m: min((part.votes[m] for part in answers if m in part.votes), key=rank_vote) for m in members}
+    members = sorted({member for part in responses for member in part.votes})
+    return {m: min((part.votes[m] for part in responses if m in part.votes), key=rank_vote) for m in members}
 
 
-def deduplicate_by_json(terms: Iterable[T]) -> list[T]:
+def deduplicate_by_json(values: Iterable[T]) -> list[T]:
     """Forms in their order, each once. They are compared as JSON, because they cannot be hashed."""
-    return list({msgspec.json.encode(term): term for term in terms}.values())
+    return list({msgspec.json.encode(value): value for value in values}.values())
 
 
 def intersect_permitted_outputs(
-    asked: Sequence[frozenset[OutputKey]], outputs: Sequence[Iterable[PermittedOutput]]
+    requested: Sequence[frozenset[OutputKey]], outputs: Sequence[Iterable[PermittedOutput]]
 ) -> dict[OutputKey, PermittedOutput]:
     """The outputs that all coalitions permit, from the places that each decides on and the outputs that it permits."""
-    permitted = [{(output.asset, output.partition): output for output in listed} for listed in outputs]
-    met: dict[OutputKey, PermittedOutput] = {}
-    known: dict[tuple[int, ...], PermittedOutput | None] = {}
-    for place in dict.fromkeys(place for by_place in permitted for place in by_place):
-        parts = [by_place[place] for by_place in permitted if place in by_place]
-        if len(parts) == sum(place in places for places in asked):
+    permitted = [
+        {(output.asset, output.partition): output for output in coalition_outputs}
+        for coalition_outputs in outputs
+    ]
+    intersection: dict[OutputKey, PermittedOutput] = {}
+    cache: dict[tuple[int, ...], PermittedOutput | None] = {}
+    for output_key in dict.fromkeys(output_key for by_key in permitted for output_key in by_key):
+        parts = [by_key[output_key] for by_key in permitted if output_key in by_key]
+        if len(parts) == sum(output_key in output_keys for output_keys in requested):
             # The items of one claim share their list of columns, and there may be thousands of each.
             claims = tuple(id(part.columns) for part in parts)
-            if claims not in known:
-                known[claims] = _intersect_output_permissions(parts)
-            if (output := known[claims]) is not None:
-                met[place] = replace(output, partition=place[1])
-    return met
+            if claims not in cache:
+                cache[claims] = _intersect_output_permissions(parts)
+            if (output := cache[claims]) is not None:
+                intersection[output_key] = replace(output, partition=output_key[1])
+    return intersection
 
 
 def _intersect_output_permissions(parts: Sequence[PermittedOutput]) -> PermittedOutput | None:
@@ -251,7 +266,7 @@ def _intersect_output_permissions(parts: Sequence[PermittedOutput]) -> Permitted
         mode="execute" if is_all and all(part.mode == "execute" for part in parts) else "restrict",
         columns=columns,
         all_columns=is_all,
-        obligations=deduplicate_by_json(term for part in parts for term in part.obligations),
+        obligations=deduplicate_by_json(obligation for part in parts for obligation in part.obligations),
         withheld_keys="" if columns else "".join(sorted(keys)),
         exempt=[name for name in exempt if all(part.filter_allowed_columns([name]) for part in parts)],
         classed=deduplicate_by_json(keys for part in parts for keys in part.classed),
@@ -263,13 +278,13 @@ def _intersect_output_permissions(parts: Sequence[PermittedOutput]) -> Permitted
 
 
 def iter_narrowed_claims(
-    decided: Sequence[CoalitionDecision], outputs: Sequence[PermittedOutput]
+    decisions: Sequence[CoalitionDecision], outputs: Sequence[PermittedOutput]
 ) -> Iterator[tuple[CoalitionDecision, tuple[Claim, ...]]]:
     """The permits that allow more than the meet, each with the claims that it has to have instead."""
     permitted = {(output.asset, output.partition): output for output in outputs}
     claimed = [
         (part, part.tracked.intent.body.classes, permit.body.claims)
-        for part in decided
+        for part in decisions
         if (permit := part.tracked.current_permit) is not None
     ]
     obligations: dict[str, tuple[Obligation, ...]] = {}
@@ -278,7 +293,9 @@ def iter_narrowed_claims(
             asset = classes[claim.index].asset
             # A class means something only beside its own state. Every record has to name a list, for withdrawals.
             shared = tuple(
-                term for term in claim.obligations if "class" not in term.parameters or term.code in LISTS
+                obligation
+                for obligation in claim.obligations
+                if "class" not in obligation.parameters or obligation.code in LIST_FILTERS
             )
             obligations[asset] = merge_reasons(obligations.get(asset, ()), shared)
     for decision, classes, claims in claimed:
@@ -299,22 +316,26 @@ def _narrow_claim(
 
     A claim without an item in the meet stays as it is. `decisions.require_permitted` lets nothing of it begin.
     """
-    places = {
+    output_keys = {
         i: (group.asset, group.items[i].partition) for i in convert_ranges_to_indices(claim.extent.items)
     }
-    items = {i for i, place in places.items() if place in permitted}
+    items = {i for i, output_key in output_keys.items() if output_key in permitted}
     if not items:
         return claim
-    output, names = permitted[places[min(items)]], list(map(unescape_column_name, group.columns))
+    output, names = permitted[output_keys[min(items)]], list(map(unescape_column_name, group.columns))
     # An export without a list stores no table, so no claim on its columns is used.
-    kept = set(names if output.has_allowlist and not output.columns else output.filter_allowed_columns(names))
-    columns = {i for i, name in enumerate(names) if name in kept}
+    allowed_names = set(
+        names if output.has_allowlist and not output.columns else output.filter_allowed_columns(names)
+    )
+    columns = {i for i, name in enumerate(names) if name in allowed_names}
     allowed = Outcome(
         claim.mode,
         Extent(convert_indices_to_ranges(items), convert_indices_to_ranges(columns)),
         obligations[group.asset],
     )
-    met = combine_outcomes(
+    intersection = combine_outcomes(
         claim.to_outcome(), allowed, build_full_extent(len(group.items), len(group.columns))
     )
-    return msgspec.structs.replace(claim, mode=met.mode, extent=met.extent, obligations=met.obligations)
+    return msgspec.structs.replace(
+        claim, mode=intersection.mode, extent=intersection.extent, obligations=intersection.obligations
+    )

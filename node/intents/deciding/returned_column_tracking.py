@@ -24,73 +24,79 @@ from comity.node.derived_state.unclassified_assets import (
     is_internal_by_default,
     may_be_unclassified,
 )
-from comity.node.intents.drafting.credentials_and_tickets import PREVIEW, predict_environment
+from comity.node.intents.drafting.credentials_and_tickets import PREVIEW_PREFIX, predict_environment
 from comity.node.store.state_rows import ReturnedColumnsRow
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX, NAME_BYTES_MAX
 from comity.protocol.serialization.identifiers import AssetId, matches_type
 
-INPUTS_NOTED_MAX: Final = 64
+STORED_INPUTS_MAX: Final = 64
 """Inputs among which a review looks for the sources of a column."""
-SOURCES_NOTED_MAX: Final = 16
+STORED_SOURCES_MAX: Final = 16
 """Sources that a note keeps for one column. A review shows only the first few."""
 OWN_WRITES_MAX: Final = 32
 """Calls that one note names."""
 
 
-def record_returned_columns(core: CoalitionCore, form: ReturnedColumns) -> ReturnedColumns:
+def record_returned_columns(core: CoalitionCore, request: ReturnedColumns) -> ReturnedColumns:
     """Replace the note of an asset that leaves or seems to. A column keeps its shape from the most rows.
 
     Raises:
         Refused: `form_invalid`.
     """
-    asset = resolve_asset_id(core, form.asset)
+    asset = resolve_asset_id(core, request.asset)
     if not matches_type(asset, AssetId):
-        raise RequestRefusedError("form_invalid", f"Invalid asset name {form.asset!r:.80}.", 422)
-    if not is_possible_export(core, asset, form.sign):
+        raise RequestRefusedError("form_invalid", f"Invalid asset name {request.asset!r:.80}.", 422)
+    if not is_possible_export(core, asset, request.sign):
         return ReturnedColumns(asset, [])
-    names = [name for name in form.columns[:COLUMNS_MAX] if 0 < len(name) <= COLUMN_CHARS_MAX]
+    names = [name for name in request.columns[:COLUMNS_MAX] if 0 < len(name) <= COLUMN_CHARS_MAX]
     earlier = find_returned_columns(core, asset)
-    shapes = {shape.name: shape for shape in earlier.shapes} if earlier is not None else {}
-    for shape in form.shapes:
-        known = shapes.get(shape.name, shape)
-        shapes[shape.name] = shape if shape.rows >= known.rows or shape.contact else known
-    note = replace(
-        form,
+    profiles = {profile.name: profile for profile in earlier.shapes} if earlier is not None else {}
+    for profile in request.shapes:
+        stored_profile = profiles.get(profile.name, profile)
+        profiles[profile.name] = (
+            profile if profile.rows >= stored_profile.rows or profile.contact else stored_profile
+        )
+    returned_columns = replace(
+        request,
         asset=asset,
         columns=names,
-        shapes=[shapes[name] for name in names if name in shapes],
+        shapes=[profiles[name] for name in names if name in profiles],
         inputs=[
             resolve_asset_id(core, name)
-            for name in form.inputs[:INPUTS_NOTED_MAX]
+            for name in request.inputs[:STORED_INPUTS_MAX]
             if len(name) <= NAME_BYTES_MAX
         ],
-        sources={name: form.sources[name][:SOURCES_NOTED_MAX] for name in names if name in form.sources},
-        personal=[name for name in names if name in set(form.personal)],
-        sign=form.sign[:NAME_BYTES_MAX],
-        own_writes=[call[:NAME_BYTES_MAX] for call in form.own_writes[:OWN_WRITES_MAX]],
+        sources={
+            name: request.sources[name][:STORED_SOURCES_MAX] for name in names if name in request.sources
+        },
+        personal=[name for name in names if name in set(request.personal)],
+        sign=request.sign[:NAME_BYTES_MAX],
+        own_writes=[call[:NAME_BYTES_MAX] for call in request.own_writes[:OWN_WRITES_MAX]],
         reader=earlier.reader if earlier is not None else "unknown",
         warnings=[],
         exact_entry_in=[
             other.name for other in core.coalitions.list_active_cores() if has_exact_entry(other, asset)
         ],
     )
-    _save_returned_columns(core, note)
-    return ReturnedColumns(asset, names, warnings=check_reported_columns_classified(core, note))
+    _save_returned_columns(core, returned_columns)
+    return ReturnedColumns(asset, names, warnings=check_reported_columns_classified(core, returned_columns))
 
 
-def _save_returned_columns(core: CoalitionCore, note: ReturnedColumns) -> None:
-    row = ReturnedColumnsRow(core.identity.member, note.asset, core.clock.now(), msgspec.json.encode(note))
+def _save_returned_columns(core: CoalitionCore, returned_columns: ReturnedColumns) -> None:
+    row = ReturnedColumnsRow(
+        core.identity.member, returned_columns.asset, core.clock.now(), msgspec.json.encode(returned_columns)
+    )
     core.coalitions.first.store.save(row)
 
 
-def record_downstream_readers(core: CoalitionCore, form: StepRequest) -> None:
+def record_downstream_readers(core: CoalitionCore, request: StepRequest) -> None:
     """Store which of a step's assets have downstream readers, so that recording a version needs no search."""
-    if not form.outputs or not any(map(has_closed_policy, core.coalitions.list_active_cores())):
+    if not request.outputs or not any(map(has_closed_policy, core.coalitions.list_active_cores())):
         return
-    outputs = {output.asset: output.has_reader for output in form.outputs}
+    outputs = {output.asset: output.has_reader for output in request.outputs}
     readers: dict[str, ReaderStatus] = {}
-    if not predict_environment(core, form.credential, form.ticket).startswith(PREVIEW):
-        readers = {source.asset: "observed" for source in form.inputs if source.asset not in outputs}
+    if not predict_environment(core, request.credential, request.ticket).startswith(PREVIEW_PREFIX):
+        readers = {source.asset: "observed" for source in request.inputs if source.asset not in outputs}
     for name, has_reader in outputs.items():
         if has_reader is not None:
             readers[name] = "declared" if has_reader else "none"
@@ -98,15 +104,19 @@ def record_downstream_readers(core: CoalitionCore, form: StepRequest) -> None:
         asset = resolve_asset_id(core, name)
         if not matches_type(asset, AssetId) or not is_internal_by_default(core, asset):
             continue
-        note = find_returned_columns(core, asset) or ReturnedColumns(asset, [])
+        returned_columns = find_returned_columns(core, asset) or ReturnedColumns(asset, [])
         # A code location can withdraw only the readers that it has declared.
-        if (note.reader, reader) not in ((reader, reader), ("declared", "observed"), ("observed", "none")):
-            _save_returned_columns(core, replace(note, reader=reader))
+        if (returned_columns.reader, reader) not in (
+            (reader, reader),
+            ("declared", "observed"),
+            ("observed", "none"),
+        ):
+            _save_returned_columns(core, replace(returned_columns, reader=reader))
 
 
-def is_possible_export(core: CoalitionCore, asset: str, sign: str) -> bool:
+def is_possible_export(core: CoalitionCore, asset: str, export_hint: str) -> bool:
     """Whether an asset is an export in any coalition, or may be one."""
-    if is_likely_export_without_entry(core, asset, sign) or may_be_unclassified(core, asset):
+    if is_likely_export_without_entry(core, asset, export_hint) or may_be_unclassified(core, asset):
         return True
-    governances = (coalition.holdings.get_governance() for coalition in core.coalitions.list_active_cores())
+    governances = (coalition.record_set.get_governance() for coalition in core.coalitions.list_active_cores())
     return any(get_export_kind(governance, asset) for governance in governances if governance is not None)

@@ -29,7 +29,7 @@ def sign_attestation(
     sources: Iterable[bytes],
     challenges: Sequence[bytes] | None = None,
     key: bytes = b"",
-    quoted: bytes = b"",
+    hardware_quote: bytes = b"",
 ) -> SignedRecord:
     """Sign the evidence of a context. Without `quoted` it is a software measurement.
 
@@ -39,30 +39,30 @@ def sign_attestation(
     Raises:
         Refused: `form_invalid`, `evidence_unwritable`.
     """
-    now, author, measured = (
+    now, identity, measurement = (
         core.clock.now(),
-        core.identity.author,
+        core.identity.signing_identity,
         build_context_measurement(core, context, sources),
     )
     if challenges is None:
-        is_recent = uses_challenges(core) and now - core.challenges.asked_at <= CHALLENGE_AGE_S_MAX
+        is_recent = uses_challenges(core) and now - core.challenges.requested_at <= CHALLENGE_AGE_S_MAX
         challenges = core.challenges.ids if is_recent else ()
     tracked = core.requester.peek(intent)
-    before = tracked.get_attestation() if tracked is not None else None
+    previous = tracked.get_attestation() if tracked is not None else None
     # A later time says which evidence is the newer one.
-    at = max(now, before.header.at + 1) if before is not None else now
+    at = max(now, previous.header.at + 1) if previous is not None else now
     try:
         body = Attestation(
             salt=NO_SALT,
-            type=context.device if quoted and context.device else "software",
+            type=context.device if hardware_quote and context.device else "software",
             intent=intent,
-            context=measured,
-            binding=compute_evidence_binding(intent, author.signer.key_id, key, measured, challenges),
+            context=measurement,
+            binding=compute_evidence_binding(intent, identity.signer.key_id, key, measurement, challenges),
             context_key=key,
             challenges=tuple(challenges),
-            blob=quoted,
+            blob=hardware_quote,
         )
-        record = author.create_record("attestation", body, at, subject=(intent,))
+        record = identity.create_record("attestation", body, at, subject=(intent,))
         decode_body(record)
     except (LocalProtocolError, DecodeError) as exc:
         raise RequestRefusedError("evidence_unwritable", describe_validation_error(exc), 422) from exc
@@ -70,7 +70,7 @@ def sign_attestation(
 
 
 def replace_evidence(
-    core: CoalitionCore, intent: bytes, written: SignedRecord, *, lapsed: bool = False
+    core: CoalitionCore, intent: bytes, evidence: SignedRecord, *, lapsed: bool = False
 ) -> None:
     """Give an intent new evidence. The members are asked again if the context is another one.
 
@@ -79,11 +79,11 @@ def replace_evidence(
     tracked = core.requester.get_tracked_intent(intent)
     if tracked is None:
         return
-    relied = tracked.ask.body.relied if tracked.ask is not None else ()
-    before = next((record.body for record in core.holdings.get_all(relied, Attestation)), None)
-    new = decode_body(written, Attestation)
-    if before is None or (before.type, before.context) != (new.type, new.context):
-        asks = True
+    dependency_ids = tracked.ask.body.relied if tracked.ask is not None else ()
+    previous = next((record.body for record in core.record_set.get_all(dependency_ids, Attestation)), None)
+    new = decode_body(evidence, Attestation)
+    if previous is None or (previous.type, previous.context) != (new.type, new.context):
+        needs_new_vote = True
     else:
-        asks = not tracked.is_waiting() and (lapsed or before.context_key != new.context_key)
-    core.dispatch_requester_event(EvidenceArrived(intent, written, asks))
+        needs_new_vote = not tracked.is_waiting() and (lapsed or previous.context_key != new.context_key)
+    core.dispatch_requester_event(EvidenceArrived(intent, evidence, needs_new_vote))

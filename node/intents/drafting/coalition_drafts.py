@@ -39,111 +39,125 @@ class CoalitionDraft:
     """The draft of a step for one coalition."""
 
     core: CoalitionCore
-    form: StepRequest
+    request: StepRequest
     chosen: ChosenDraft
 
 
-def is_step_in_audit_mode(core: CoalitionCore, form: StepRequest) -> bool:
+def is_step_in_audit_mode(core: CoalitionCore, request: StepRequest) -> bool:
     """Whether a step runs as before: no coalition that governs it enforces its policy on it."""
     if not core.read_audit_mode().patterns:
         return False
-    require_coalitions_available(core, form)
+    require_coalitions_available(core, request)
     present = core.coalitions.list_active_cores()
-    enforcing = [coalition for coalition in present if not is_covered_by_audit_mode(coalition, form)]
-    return enforcing != present and not any(is_governed(coalition, form) for coalition in enforcing)
+    enforcing = [coalition for coalition in present if not is_covered_by_audit_mode(coalition, request)]
+    return enforcing != present and not any(is_governed(coalition, request) for coalition in enforcing)
 
 
 def split_step_request(
-    cores: Sequence[CoalitionCore], form: StepRequest, defaults: StepDefaults, realm: str = ""
+    cores: Sequence[CoalitionCore], request: StepRequest, defaults: StepDefaults, realm: str = ""
 ) -> Mapping[CoalitionCore, StepRequest]:
     """The share of a step for each coalition that decides on it. Empty if there is nothing to decide.
 
     Raises:
-        Refused: as `divided` and `shares_of`.
+        Refused: as `divided` and `build_coalition_requests`.
     """
     first, *others = cores
     if not others:
         # There is no border, so the share is the step as it was given.
-        return {first: form} if is_governed(first, form) and form.outputs else {}
+        return {first: request} if is_governed(first, request) and request.outputs else {}
     step = split_step_by_coalition(
-        cores, form, realm or predict_environment(first, form.credential, form.ticket)
+        cores, request, realm or predict_environment(first, request.credential, request.ticket)
     )
     return build_coalition_requests(step, defaults) if step.deciders else {}
 
 
 def draft_step_intents(
-    core: CoalitionCore, form: StepRequest, defaults: StepDefaults
+    core: CoalitionCore, request: StepRequest, defaults: StepDefaults
 ) -> list[CoalitionDraft]:
     """The drafts of a step, in the same way for all of its coalitions. Empty if there is nothing to decide.
 
     Raises:
         Refused: as `shares` and `draft`; `way_not_possible`, `realm_mixed`.
     """
-    return draft_coalition_intents(split_request_with_common_mode(core, form, defaults), defaults)
+    return draft_coalition_intents(split_request_with_common_mode(core, request, defaults), defaults)
 
 
 def split_request_with_common_mode(
-    core: CoalitionCore, form: StepRequest, defaults: StepDefaults
+    core: CoalitionCore, request: StepRequest, defaults: StepDefaults
 ) -> Mapping[CoalitionCore, StepRequest]:
-    if is_step_in_audit_mode(core, form):
+    if is_step_in_audit_mode(core, request):
         return {}
     cores = list(core.coalitions)
-    forms = split_step_request(cores, form, defaults)
-    if len(forms) <= 1:
-        return forms
-    way = choose_common_execution_mode(forms, defaults)
-    if realm := get_mode_environment(way):
-        forms = split_step_request(cores, form, defaults, realm)
+    requests = split_step_request(cores, request, defaults)
+    if len(requests) <= 1:
+        return requests
+    execution_mode = choose_common_execution_mode(requests, defaults)
+    if realm := get_mode_environment(execution_mode):
+        requests = split_step_request(cores, request, defaults, realm)
     return {
-        decider: replace(share, way=way) if isinstance(share, CoalitionStepRequest) else share
-        for decider, share in forms.items()
+        decider: replace(coalition_request, way=execution_mode)
+        if isinstance(coalition_request, CoalitionStepRequest)
+        else coalition_request
+        for decider, coalition_request in requests.items()
     }
 
 
 def draft_coalition_intents(
-    forms: Mapping[CoalitionCore, StepRequest], defaults: StepDefaults
+    requests: Mapping[CoalitionCore, StepRequest], defaults: StepDefaults
 ) -> list[CoalitionDraft]:
-    parts = [
+    coalition_drafts = [
         CoalitionDraft(
-            core, form, draft_in_lowest_impact_mode(core, form, get_coalition_defaults(core, defaults))
+            core, request, draft_in_lowest_impact_mode(core, request, get_coalition_defaults(core, defaults))
         )
-        for core, form in forms.items()
+        for core, request in requests.items()
     ]
-    if len(parts) <= 1:
-        return parts
-    realms = [(part.chosen.draft.intent.header.realm, part.core.name) for part in parts]
+    if len(coalition_drafts) <= 1:
+        return coalition_drafts
+    realms = [
+        (coalition_draft.chosen.draft.intent.header.realm, coalition_draft.core.name)
+        for coalition_draft in coalition_drafts
+    ]
     if len({realm for realm, _ in realms}) > 1:
-        listed = ", ".join(sorted(f"{realm} in {name}" for realm, name in realms))
-        message = f"The step's credentials are for different environments: {listed}."
+        environment_list = ", ".join(sorted(f"{realm} in {name}" for realm, name in realms))
+        message = f"The step's credentials are for different environments: {environment_list}."
         raise RequestRefusedError(
             "realm_mixed", message, 409, "To review them, run `comity credential list`."
         )
     # An intent is found again only by a step that is equal in all of its coalitions.
-    equal = sha256(b"".join(part.chosen.draft.dedup for part in parts))
-    drafts = (replace(part.chosen.draft, dedup=equal, dedup_before=equal) for part in parts)
-    return [replace(p, chosen=replace(p.chosen, draft=draft)) for p, draft in zip(parts, drafts, strict=True)]
+    joint_dedup = sha256(b"".join(coalition_draft.chosen.draft.dedup for coalition_draft in coalition_drafts))
+    drafts = (
+        replace(coalition_draft.chosen.draft, dedup=joint_dedup, legacy_dedup=joint_dedup)
+        for coalition_draft in coalition_drafts
+    )
+    return [
+        replace(p, chosen=replace(p.chosen, draft=draft))
+        for p, draft in zip(coalition_drafts, drafts, strict=True)
+    ]
 
 
 def find_unavailable_inputs(
-    core: CoalitionCore, slots: Iterable[tuple[str, str]], realm: str, kept: frozenset[str] | None = None
+    core: CoalitionCore,
+    slots: Iterable[tuple[str, str]],
+    realm: str,
+    output_columns: frozenset[str] | None = None,
 ) -> list[tuple[str, str]]:
-    """The slots that a step waits for, as in `versions_read`: a coalition lacks them, and they cannot cross into it."""
+    """The slots that a step waits for, as in `resolve_input_versions`: a coalition lacks them, and they cannot cross into it."""
     slots = list(slots)
-    lacking: dict[tuple[str, str], None] = {}
+    unavailable: dict[tuple[str, str], None] = {}
     for coalition in core.coalitions.list_active_cores():
-        for asset, partition in find_missing_inputs(coalition, slots, realm, kept):
+        for asset, partition in find_missing_inputs(coalition, slots, realm, output_columns):
             version = find_latest_input_version(core.coalitions, asset, partition, realm)
-            is_others = coalition.holdings.epoch.find_asset_writer(asset) not in (
+            is_partner_asset = coalition.record_set.epoch.find_asset_writer(asset) not in (
                 None,
                 coalition.identity.member,
             )
-            if version is None or coalition in version.records or is_others:
-                lacking[asset, partition] = None
-    return list(lacking)
+            if version is None or coalition in version.records or is_partner_asset:
+                unavailable[asset, partition] = None
+    return list(unavailable)
 
 
 def split_audit_mode_request(
-    core: CoalitionCore, form: StepRequest, defaults: StepDefaults
+    core: CoalitionCore, request: StepRequest, defaults: StepDefaults
 ) -> Mapping[CoalitionCore, StepRequest]:
     """The step in audit mode as each coalition would judge it. If none would, the first one notes that."""
-    return split_step_request(list(core.coalitions), form, defaults) or {core: form}
+    return split_step_request(list(core.coalitions), request, defaults) or {core: request}

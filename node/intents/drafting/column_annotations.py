@@ -10,7 +10,7 @@ import msgspec
 
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import (
-    EVERY,
+    ALL_COLUMNS_KEY,
     get_column_labels,
     get_listed_column_classes,
     get_pattern_column_classes,
@@ -35,16 +35,16 @@ from comity.protocol.decision_inputs.column_classes import (
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.name_escaping import escape_column_name, unescape_column_name
 
-SOURCES_IN_DOUBT_MAX: Final = 256
+WILDCARD_SOURCES_MAX: Final = 256
 """Classed columns that stand for `ALL_COLUMNS` in a note, so that an intent stays small. dbt's process finds
 a class that is lost by this, and refuses the model."""
 
 
 def add_column_annotations(
     core: CoalitionCore,
-    classes: tuple[PartitionGroup, ...],
+    partition_groups: tuple[PartitionGroup, ...],
     outputs: Mapping[str, OutputSpec],
-    supposed: Sequence[VerifiedInput] = (),
+    assumed_inputs: Sequence[VerifiedInput] = (),
     copies: Sequence[ColumnCopy] = (),
 ) -> tuple[PartitionGroup, ...]:
     """The classes of an intent with the notes of their outputs. Records before the third edition cannot hold notes.
@@ -54,95 +54,110 @@ def add_column_annotations(
     Args:
         outputs: by whole asset id.
         supposed: inputs that count as made, beside those of the classes.
-        copies: as `copies_counted` gives them.
+        copies: as `get_applicable_column_copies` gives them.
 
     Raises:
         Refused: `form_invalid`, if a note names something that is not a class.
     """
-    governance = core.holdings.get_governance()
+    governance = core.record_set.get_governance()
     if governance is None or governance.edition < Edition.THIRD:
-        return classes
-    has_notes = any(form.column_notes or form.keeps_rows or form.is_unseen for form in outputs.values())
-    if not copies and not has_notes:
-        return classes
-    classed: set[bytes] = set()
-    held = core.holdings.get_all(
-        {source for group in classes for source in group.inputs}, MaterializationRecord
+        return partition_groups
+    has_annotations = any(
+        annotation_spec.column_notes or annotation_spec.keeps_rows or annotation_spec.is_unseen
+        for annotation_spec in outputs.values()
     )
-    read = (*held, *(source.actuation for source in supposed))
+    if not copies and not has_annotations:
+        return partition_groups
+    classified_keys: set[bytes] = set()
+    input_records = core.record_set.get_all(
+        {source for group in partition_groups for source in group.inputs}, MaterializationRecord
+    )
+    all_inputs = (*input_records, *(source.actuation for source in assumed_inputs))
     states = {
-        (record.body.asset, state.column_classes) for record in read if (state := record.header.governance)
+        (record.body.asset, state.column_classes)
+        for record in all_inputs
+        if (state := record.header.governance)
     }
     for asset, entries in states:
-        classed.update(
+        classified_keys.update(
             *unpack_column_classes(governance, entries).values(),
             *get_policy_column_classes(governance, asset).values(),
         )
-    noted: list[PartitionGroup] = []
+    annotated_groups: list[PartitionGroup] = []
     # Parents come before the outputs that are made from them.
-    for group in classes:
+    for group in partition_groups:
         output = outputs[group.asset]
         own_copies = [copy for copy in copies if copy.asset == group.asset]
-        forms = add_copy_sources_to_annotations(governance, output.column_notes, own_copies)
-        classed.update(*get_pattern_column_classes(governance, group.asset).values())
-        if any(ALL_COLUMNS in form.sources for form in forms):
+        annotation_specs = add_copy_sources_to_annotations(governance, output.column_notes, own_copies)
+        classified_keys.update(*get_pattern_column_classes(governance, group.asset).values())
+        if any(ALL_COLUMNS in annotation_spec.sources for annotation_spec in annotation_specs):
             names = sorted(
                 {
                     name
-                    for name in _iter_input_column_names(core, governance, group, noted)
-                    if compute_matching_keys(name) & classed
+                    for name in _iter_input_column_names(core, governance, group, annotated_groups)
+                    if compute_matching_keys(name) & classified_keys
                 }
             )
-            in_doubt = [unescape_column_name(name) for name in names[:SOURCES_IN_DOUBT_MAX]]
-            forms = [
-                replace(form, sources=[*form.sources, *in_doubt]) if ALL_COLUMNS in form.sources else form
-                for form in forms
+            possible_sources = [unescape_column_name(name) for name in names[:WILDCARD_SOURCES_MAX]]
+            annotation_specs = [
+                replace(annotation_spec, sources=[*annotation_spec.sources, *possible_sources])
+                if ALL_COLUMNS in annotation_spec.sources
+                else annotation_spec
+                for annotation_spec in annotation_specs
             ]
         if output.keeps_rows and (output.columns is not None or not group.columns or group.listed):
-            forms = _add_classes_from_retained_rows(core, governance, group, forms)
-        notes = _build_column_annotations(group.asset, forms, classed, own_copies)
-        classed.update(
-            (compute_column_key(note.name) for note in notes),
+            annotation_specs = _add_classes_from_retained_rows(core, governance, group, annotation_specs)
+        annotations = _build_column_annotations(group.asset, annotation_specs, classified_keys, own_copies)
+        classified_keys.update(
+            (compute_column_key(annotation.name) for annotation in annotations),
             *get_listed_column_classes(governance, group.asset).values(),
         )
         for crossing in group.crossings:
-            classed.update(*unpack_column_classes(governance, crossing.state.column_classes).values())
-        noted.append(msgspec.structs.replace(group, column_notes=notes))
-    return add_undeclared_columns(core, noted, outputs, supposed)
+            classified_keys.update(*unpack_column_classes(governance, crossing.state.column_classes).values())
+        annotated_groups.append(msgspec.structs.replace(group, column_notes=annotations))
+    return add_undeclared_columns(core, annotated_groups, outputs, assumed_inputs)
 
 
-def get_applicable_column_copies(core: CoalitionCore, form: StepRequest) -> Sequence[ColumnCopy]:
+def get_applicable_column_copies(core: CoalitionCore, request: StepRequest) -> Sequence[ColumnCopy]:
     """The copies of columns that a coalition takes into account: none before the fifth edition."""
-    return form.column_copies if core.holdings.edition >= Edition.FIFTH else ()
+    return request.column_copies if core.record_set.edition >= Edition.FIFTH else ()
 
 
 def add_copy_sources_to_annotations(
-    governance: Governance, forms: Iterable[ColumnAnnotationSpec], copies: Iterable[ColumnCopy]
+    governance: Governance, annotation_specs: Iterable[ColumnAnnotationSpec], copies: Iterable[ColumnCopy]
 ) -> list[ColumnAnnotationSpec]:
     """The notes of an output, in which each of its copies has its source, as if the definition declared it."""
-    notes = list(forms)
+    annotations = list(annotation_specs)
     for copy in copies:
-        note = next((note for note in notes if note.name == copy.column), ColumnAnnotationSpec(copy.column))
+        annotation = next(
+            (annotation for annotation in annotations if annotation.name == copy.column),
+            ColumnAnnotationSpec(copy.column),
+        )
         # No class follows into a column that a policy lists with another class, so the note states the classes.
         key = compute_column_key(escape_column_name(copy.column))
         is_listed = any(key in keys for keys in get_listed_column_classes(governance, copy.asset).values())
         classes = [name for name in copy.classes if name != REPLACED] if is_listed else []
-        notes = [other for other in notes if other is not note]
-        notes.append(
-            ColumnAnnotationSpec(copy.column, [*note.classes, *classes], [*note.sources, copy.source])
+        annotations = [other for other in annotations if other is not annotation]
+        annotations.append(
+            ColumnAnnotationSpec(
+                copy.column, [*annotation.classes, *classes], [*annotation.sources, copy.source]
+            )
         )
-    return notes
+    return annotations
 
 
 def _iter_input_column_names(
-    core: CoalitionCore, governance: Governance, group: PartitionGroup, earlier: Sequence[PartitionGroup]
+    core: CoalitionCore,
+    governance: Governance,
+    group: PartitionGroup,
+    earlier_groups: Sequence[PartitionGroup],
 ) -> Iterator[str]:
     """The names that columns of an output's inputs may have, through the outputs of the same intent, too."""
-    reached, waiting = set[int](), [group]
-    while waiting:
-        output = waiting.pop()
-        assets = [earlier[index].asset for index in output.parents]
-        for version in core.holdings.get_all(
+    visited, pending = set[int](), [group]
+    while pending:
+        output = pending.pop()
+        assets = [earlier_groups[index].asset for index in output.parents]
+        for version in core.record_set.get_all(
             {*output.inputs, *output.items[0].inputs}, MaterializationRecord
         ):
             yield from version.body.content.columns
@@ -151,14 +166,17 @@ def _iter_input_column_names(
             yield from (
                 column.name for column in rule.list_column_classes() if not column.name.startswith(WILDCARD)
             )
-        for index in set(output.parents) - reached:
-            yield from (note.name for note in earlier[index].column_notes)
-            reached.add(index)
-            waiting.append(earlier[index])
+        for index in set(output.parents) - visited:
+            yield from (annotation.name for annotation in earlier_groups[index].column_notes)
+            visited.add(index)
+            pending.append(earlier_groups[index])
 
 
 def _add_classes_from_retained_rows(
-    core: CoalitionCore, governance: Governance, group: PartitionGroup, forms: Iterable[ColumnAnnotationSpec]
+    core: CoalitionCore,
+    governance: Governance,
+    group: PartitionGroup,
+    annotation_specs: Iterable[ColumnAnnotationSpec],
 ) -> list[ColumnAnnotationSpec]:
     """Notes that also give each column the classes that it has in the versions whose rows may stay in the table."""
     versions = {item.previous for item in group.items if item.previous is not None}
@@ -167,45 +185,59 @@ def _add_classes_from_retained_rows(
         versions.update(head.actuation for head in list_effective_heads(core, group.asset))
     older = {
         (state.column_classes, version.body.content.columns)
-        for version in core.holdings.get_all(versions, MaterializationRecord)
+        for version in core.record_set.get_all(versions, MaterializationRecord)
         if (state := version.header.governance)
     }
-    by_name = {form.name: form for form in forms}
+    by_name = {annotation_spec.name: annotation_spec for annotation_spec in annotation_specs}
     for entries, columns in older:
-        for name, labels in get_column_labels(governance, entries, columns, of=group.asset).items():
-            form = by_name.get(unescape_column_name(name)) or ColumnAnnotationSpec(unescape_column_name(name))
-            by_name[form.name] = replace(form, classes=[*form.classes, *(label for label, _ in labels)])
+        for name, labels in get_column_labels(governance, entries, columns, state_asset=group.asset).items():
+            annotation_spec = by_name.get(unescape_column_name(name)) or ColumnAnnotationSpec(
+                unescape_column_name(name)
+            )
+            by_name[annotation_spec.name] = replace(
+                annotation_spec, classes=[*annotation_spec.classes, *(label for label, _ in labels)]
+            )
     return list(by_name.values())
 
 
 def _build_column_annotations(
-    asset: str, forms: Iterable[ColumnAnnotationSpec], classed: set[bytes], copies: Sequence[ColumnCopy]
+    asset: str,
+    annotation_specs: Iterable[ColumnAnnotationSpec],
+    classified_keys: set[bytes],
+    copies: Sequence[ColumnCopy],
 ) -> tuple[ColumnAnnotation, ...]:
-    notes: list[ColumnAnnotation] = []
-    for form in sorted(forms, key=lambda form: form.name):
-        name, classes = escape_column_name(form.name), sorted(set(form.classes) - {PLAIN})
+    annotations: list[ColumnAnnotation] = []
+    for annotation_spec in sorted(annotation_specs, key=lambda annotation_spec: annotation_spec.name):
+        name, classes = (
+            escape_column_name(annotation_spec.name),
+            sorted(set(annotation_spec.classes) - {PLAIN}),
+        )
         # The column's own name needs no note.
         sources = {
             source
-            for source in map(escape_column_name, form.sources)
+            for source in map(escape_column_name, annotation_spec.sources)
             if compute_column_key(source) != compute_column_key(name)
         }
-        kept = sorted(
-            source for source in sources if EVERY in classed or compute_matching_keys(source) & classed
+        classified_sources = sorted(
+            source
+            for source in sources
+            if ALL_COLUMNS_KEY in classified_keys or compute_matching_keys(source) & classified_keys
         )
-        whole = [copy for copy in copies if copy.is_whole and copy.column == form.name]
+        full_copies = [copy for copy in copies if copy.is_whole and copy.column == annotation_spec.name]
         # Names of another coalition do not cross, unless an obligation has named them already.
-        known = (
-            copy for copy in whole if REPLACED in copy.classes or escape_column_name(copy.source) in kept
+        nameable_copies = (
+            copy
+            for copy in full_copies
+            if REPLACED in copy.classes or escape_column_name(copy.source) in classified_sources
         )
-        copy_of = sorted({escape_column_name(copy.source) for copy in known})
-        if classes or kept or copy_of:
-            fields = {"name": name, "classes": classes, "sources": kept, "copy_of": copy_of}
+        copy_of = sorted({escape_column_name(copy.source) for copy in nameable_copies})
+        if classes or classified_sources or copy_of:
+            fields = {"name": name, "classes": classes, "sources": classified_sources, "copy_of": copy_of}
             try:
-                notes.append(msgspec.convert(fields, ColumnAnnotation))
+                annotations.append(msgspec.convert(fields, ColumnAnnotation))
             except msgspec.ValidationError as exc:
                 message = (
-                    f"Invalid name or classes {classes!r:.80} for the column {form.name!r:.80} of {asset}:"
+                    f"Invalid name or classes {classes!r:.80} for the column {annotation_spec.name!r:.80} of {asset}:"
                     f" {exc}"
                 )
                 hint = (
@@ -213,4 +245,4 @@ def _build_column_annotations(
                     " `personal`."
                 )
                 raise RequestRefusedError("form_invalid", message, 422, hint) from exc
-    return tuple(notes)
+    return tuple(annotations)

@@ -35,7 +35,7 @@ from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 from comity.protocol.serialization.verified import VerifiedRecord
 
-PREVIEW: Final = "preview/"
+PREVIEW_PREFIX: Final = "preview/"
 """The beginning of the realm of each preview."""
 
 
@@ -61,16 +61,18 @@ def predict_environment(core: CoalitionCore, credential: str, ticket: str) -> st
 
     A malformed credential or ticket is refused when the step is drafted. Until then, the usual realm is assumed.
     """
-    if credential.startswith(PREVIEW):
+    if credential.startswith(PREVIEW_PREFIX):
         return credential
-    named = None
+    credential_id = None
     with contextlib.suppress(RequestRefusedError):
-        named = (
+        credential_id = (
             parse_hex_id(credential, "credential") if credential else _get_ticket_credential_id(core, ticket)
         )
-    if named is None:
+    if credential_id is None:
         return get_default_environment(core)
-    record = core.coalitions.find_core_with_record(named, core).holdings.get(named, Credential)
+    record = core.coalitions.find_core_with_record(credential_id, core).record_set.get(
+        credential_id, Credential
+    )
     return get_default_environment(core) if record is None else get_credential_environment(record.body)
 
 
@@ -122,9 +124,9 @@ def verify_launch_ticket(core: CoalitionCore, text: str, run: RunReference) -> S
             else "This node does not have the credential that signed the launch ticket."
         )
         raise RequestRefusedError("ticket_unverified", reason, 422)
-    verified = core.holdings.get(record.id, LaunchTicket)
+    verified = core.record_set.get(record.id, LaunchTicket)
     if verified is not None and not verified.body.run:
-        first = core.holdings.launches.find_first_run(core.identity.member, record.id)
+        first = core.record_set.launches.find_first_run(core.identity.member, record.id)
         if first is not None and first != run.run:
             raise RequestRefusedError(
                 "ticket_used",
@@ -138,18 +140,20 @@ def verify_launch_ticket(core: CoalitionCore, text: str, run: RunReference) -> S
 
 
 def resolve_step_credential(
-    core: CoalitionCore, form: StepRequest, defaults: StepDefaults
+    core: CoalitionCore, request: StepRequest, defaults: StepDefaults
 ) -> VerifiedRecord[Credential]:
     """The credential that a step names, that of its ticket, or else the default.
 
     Raises:
         Refused: `credential_missing`, `credential_unknown`, `restore_unconfirmed`.
     """
-    wanted = _get_ticket_credential_id(core, form.ticket)
-    if form.credential:
-        wanted = _resolve_credential_reference(core, form.credential)
-    wanted = defaults.credential if wanted is None else _find_counterpart_credential(core, wanted)
-    if wanted is None and (last := find_last_automation_credential(core)) is not None:
+    credential_id = _get_ticket_credential_id(core, request.ticket)
+    if request.credential:
+        credential_id = _resolve_credential_reference(core, request.credential)
+    credential_id = (
+        defaults.credential if credential_id is None else _find_counterpart_credential(core, credential_id)
+    )
+    if credential_id is None and (last := find_last_automation_credential(core)) is not None:
         home = f" --home {quote_for_shell(core.home.absolute())}" if core.home is not None else ""
         raise RequestRefusedError(
             "credential_missing",
@@ -158,7 +162,7 @@ def resolve_step_credential(
             422,
             f"To renew it, run this on the node's machine: comity renew{home}",
         )
-    if wanted is None:
+    if credential_id is None:
         raise RequestRefusedError(
             "credential_missing",
             "The step does not specify a credential, and this node has no automation credential"
@@ -167,11 +171,11 @@ def resolve_step_credential(
             f"Issue one with `comity credential issue{_format_coalition_option(core)} --kind automation --node-key"
             " --subject NAME --class CLASS`. A preview run must specify the preview's credential.",
         )
-    record = core.holdings.get(wanted, Credential)
+    record = core.record_set.get(credential_id, Credential)
     if record is None:
         raise RequestRefusedError(
             "credential_unknown",
-            f"This node has no credential with the ID {wanted.hex()[:16]}.",
+            f"This node has no credential with the ID {credential_id.hex()[:16]}.",
             422,
             "To see the available credentials, run `comity credential list`.",
         )
@@ -184,49 +188,50 @@ def _find_counterpart_credential(core: CoalitionCore, credential: bytes) -> byte
 
     The credential for automation never takes its place, because it may allow what the holder may not.
     """
-    holder = core.coalitions.find_core_with_record(credential, core)
-    named = holder.holdings.get(credential, Credential) if holder is not core else None
-    if named is None:
+    source_core = core.coalitions.find_core_with_record(credential, core)
+    original = source_core.record_set.get(credential, Credential) if source_core is not core else None
+    if original is None:
         return credential
-    wanted, now = named.body, core.clock.now()
-    same = [
+    original_body, now = original.body, core.clock.now()
+    matches = [
         other
-        for other in core.holdings.list_by_type(Credential)
-        if (other.member, other.body.subject, other.body.key) == (named.member, wanted.subject, wanted.key)
-        and get_credential_environment(other.body) == get_credential_environment(wanted)
+        for other in core.record_set.list_by_type(Credential)
+        if (other.member, other.body.subject, other.body.key)
+        == (original.member, original_body.subject, original_body.key)
+        and get_credential_environment(other.body) == get_credential_environment(original_body)
         and other.body.not_before <= now < other.body.not_after
         and not get_revocation_status(core, other)
     ]
-    if not same or get_revocation_status(holder, named):
-        where = holder if same else core
+    if not matches or get_revocation_status(source_core, original):
+        target_core = source_core if matches else core
         raise RequestRefusedError(
             "credential_missing",
-            f"{wanted.subject} has no active credential{_format_coalition_suffix(where)}.",
+            f"{original_body.subject} has no active credential{_format_coalition_suffix(target_core)}.",
             422,
-            f"Issue one for the same subject and key: {_format_issue_command(where, named)}",
+            f"Issue one for the same subject and key: {_format_issue_command(target_core, original)}",
         )
     return max(
-        same, key=lambda credential: (credential.header.at, credential.header.number, credential.id)
+        matches, key=lambda credential: (credential.header.at, credential.header.number, credential.id)
     ).id
 
 
-def _format_issue_command(core: CoalitionCore, like: VerifiedRecord[Credential]) -> str:
+def _format_issue_command(core: CoalitionCore, template: VerifiedRecord[Credential]) -> str:
     """The command that gives the holder of a credential one in a coalition. Without a pattern it would cover all."""
-    body, realm = like.body, get_credential_environment(like.body)
-    words = [
+    body, realm = template.body, get_credential_environment(template.body)
+    arguments = [
         (
             f"comity credential issue{_format_coalition_option(core)} --subject {quote_for_shell(body.subject)}"
             f" --kind {body.subject_kind}"
         ),
         "--class CLASS",
-        "--node-key" if body.key == core.identity.author.signer.public_key else "--public FILE",
+        "--node-key" if body.key == core.identity.signing_identity.signer.public_key else "--public FILE",
         "--read PATTERN" if body.subject_kind == "agent" else "--asset PATTERN",
     ]
     if realm != PRODUCTION:
-        words.append(f"--environment {quote_for_shell(realm)}")
-    if like.header.authority is not None:
-        words.append("--under CREDENTIAL --key KEY")
-    return " ".join(words)
+        arguments.append(f"--environment {quote_for_shell(realm)}")
+    if template.header.authority is not None:
+        arguments.append("--under CREDENTIAL --key KEY")
+    return " ".join(arguments)
 
 
 def _format_coalition_suffix(core: CoalitionCore) -> str:
@@ -239,12 +244,14 @@ def _format_coalition_option(core: CoalitionCore) -> str:
 
 def _resolve_credential_reference(core: CoalitionCore, text: str) -> bytes:
     """The credential with an id, or the one for a preview, such as `preview/pr-12`. A preview never gets another."""
-    if not text.startswith(PREVIEW):
-        named = parse_hex_id(text, "credential")
-        return resolve_renewed_credential(core.coalitions.find_core_with_record(named, core), named)
+    if not text.startswith(PREVIEW_PREFIX):
+        credential_id = parse_hex_id(text, "credential")
+        return resolve_renewed_credential(
+            core.coalitions.find_core_with_record(credential_id, core), credential_id
+        )
     credential = find_preview_credential(core, text)
     if credential is None:
-        name = quote_for_shell(text.removeprefix(PREVIEW))
+        name = quote_for_shell(text.removeprefix(PREVIEW_PREFIX))
         raise RequestRefusedError(
             "credential_missing",
             f"This node has no active credential for {text!r:.80}{_format_coalition_suffix(core)}.",

@@ -19,7 +19,7 @@ import msgspec
 from comity.attestation.evaluation.evaluation_context import EvaluationFault
 from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.attestation.evaluation.inherited_classes import (
-    EVERY,
+    ALL_COLUMNS_KEY,
     ColumnsByLabel,
     collect_input_column_classes,
     pack_column_classes,
@@ -75,7 +75,7 @@ from comity.protocol.decision_inputs.vouchers import (
     compute_origin_digest,
     is_placeholder_owner,
 )
-from comity.protocol.limits import OWNERS_MAX, TERMS_MAX, VOUCHED_MAX
+from comity.protocol.limits import OWNERS_MAX, STATE_ENTRIES_MAX, VOUCHER_VERSIONS_MAX
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.name_escaping import escape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
@@ -94,7 +94,7 @@ class _VersionBatch:
     slots: tuple[VersionSlot, ...]
     state: GovernanceState
     columns: Mapping[str, frozenset[bytes]]
-    marked: bool = False
+    is_tainted: bool = False
     vouched: VouchedState | None = None
     versions: tuple[bytes, ...] = ()
 
@@ -107,14 +107,14 @@ def build_coalition_requests(
     Raises:
         Refused: `crossing_not_agreed`, `crossing_not_possible`, or the cause for which a version is no lineage.
     """
-    purpose, is_known = resolve_common_purpose(step.deciders, step.form.purpose, defaults.purpose)
-    values = {field.name: getattr(step.form, field.name) for field in fields(StepRequest)}
-    whole = replace(CoalitionStepRequest(**values), purpose=purpose, purpose_known=is_known)
-    border = _CrossingPlanner(step, purpose)
+    purpose, is_known = resolve_common_purpose(step.deciders, step.request.purpose, defaults.purpose)
+    values = {field.name: getattr(step.request, field.name) for field in fields(StepRequest)}
+    full_request = replace(CoalitionStepRequest(**values), purpose=purpose, purpose_known=is_known)
+    planner = _CrossingPlanner(step, purpose)
     for _ in range(ROUNDS_MAX):
-        shares = {core: border.build_coalition_request(core, whole) for core in step.deciders}
-        if not border.update_predicted_outputs(shares, defaults):
-            return shares
+        requests = {core: planner.build_coalition_request(core, full_request) for core in step.deciders}
+        if not planner.update_predicted_outputs(requests, defaults):
+            return requests
     message = f"Data in this step is transferred between coalitions more than {ROUNDS_MAX} times in a row."
     raise RequestRefusedError(
         "crossing_not_possible", message, 422, "Split the step into smaller steps with fewer assets."
@@ -130,12 +130,12 @@ class _CrossingPlanner:
         """Outputs that cross into a coalition which does not decide on them, in the state that they will have."""
 
     def build_coalition_request(
-        self, core: CoalitionCore, whole: CoalitionStepRequest
+        self, core: CoalitionCore, full_request: CoalitionStepRequest
     ) -> CoalitionStepRequest:
         outputs = {asset: output for asset, output in self._step.outputs.items() if core in output.deciders}
-        read = sorted({name for output in outputs.values() for name in output.inputs})
-        inputs = [entry for name in read for entry in self._list_same_coalition_inputs(core, name)]
-        forms = [form for output in outputs.values() for form in output.forms]
+        input_assets = sorted({name for output in outputs.values() for name in output.inputs})
+        inputs = [entry for name in input_assets for entry in self._list_same_coalition_inputs(core, name)]
+        output_specs = [output_spec for output in outputs.values() for output_spec in output.specs]
         crossings: dict[str, tuple[Crossing, ...]] = {}
         crossed: dict[bytes, tuple[VersionSlot, ...]] = {}
         vouchable: set[bytes] = set()
@@ -150,20 +150,22 @@ class _CrossingPlanner:
                 _require_owner_consent(core, asset, self._purpose, data)
                 _require_output_sealed(core, asset, data)
                 by_origin = {_compute_origin_id(core, batch): batch for batch in data}
-                copies = (copy for copy in get_applicable_column_copies(core, whole) if copy.asset == asset)
+                copies = (
+                    copy for copy in get_applicable_column_copies(core, full_request) if copy.asset == asset
+                )
                 notes = add_copy_sources_to_annotations(
-                    require_governance(core), output.forms[0].column_notes, copies
+                    require_governance(core), output.specs[0].column_notes, copies
                 )
                 crossings[asset] = tuple(
-                    _build_crossing(core, origin, by_origin[origin], output.forms, notes)
+                    _build_crossing(core, origin, by_origin[origin], output.specs, notes)
                     for origin in sorted(by_origin)
                 )
                 crossed |= {origin: batch.slots for origin, batch in by_origin.items()}
                 vouchable.update(_iter_vouchable_entries(core, asset, self._purpose, data))
         is_whole = len(outputs) == len(self._step.outputs)
         return replace(
-            whole,
-            outputs=forms,
+            full_request,
+            outputs=output_specs,
             inputs=inputs,
             crossings=crossings,
             crossed=crossed,
@@ -177,11 +179,11 @@ class _CrossingPlanner:
         if _is_governed_partner_asset(core, asset):
             return [entry for entry, _ in slots]
         # Partitions that were never made are not missing, if others were.
-        is_made = bool(self._step.list_input_versions(asset))
+        has_versions = bool(self._step.list_input_versions(asset))
         return [
             entry
             for entry, version in slots
-            if (core in version.records if version is not None else not (is_made and entry.partition))
+            if (core in version.records if version is not None else not (has_versions and entry.partition))
         ]
 
     def _list_cross_coalition_batches(
@@ -196,15 +198,15 @@ class _CrossingPlanner:
         for version in versions:
             self._require_valid_input(version, output)
         if (core, asset) not in self._inputs:
-            alike: dict[bytes, list[_VersionBatch]] = {}
-            recognised = list_recognized_source_cores(core)
-            for data in (_build_version_batch(version, core, recognised) for version in versions):
+            equivalent: dict[bytes, list[_VersionBatch]] = {}
+            recognized = list_recognized_source_cores(core)
+            for data in (_build_version_batch(version, core, recognized) for version in versions):
                 classes = sorted((name, sorted(keys)) for name, keys in data.columns.items())
-                alike.setdefault(encode([data.state, classes, data.marked, data.vouched or 0]), []).append(
-                    data
-                )
+                equivalent.setdefault(
+                    encode([data.state, classes, data.is_tainted, data.vouched or 0]), []
+                ).append(data)
             self._inputs[core, asset] = [
-                batch for group in alike.values() for batch in _merge_equivalent_batches(group)
+                batch for group in equivalent.values() for batch in _merge_equivalent_batches(group)
             ]
         return self._inputs[core, asset]
 
@@ -214,24 +216,24 @@ class _CrossingPlanner:
         target = self._step.outputs[output]
         for core in version.records.keys() - target.deciders:
             require_input_meets_current_policy(
-                core, asset, partition, self._step.realm, collect_output_columns(core, target.forms)
+                core, asset, partition, self._step.realm, collect_output_columns(core, target.specs)
             )
             if (core, f"{asset}@{partition}") not in self._checked:
                 self._checked.add((core, f"{asset}@{partition}"))
                 _require_lineage(core, version.records[core])
 
     def update_predicted_outputs(
-        self, shares: Mapping[CoalitionCore, CoalitionStepRequest], defaults: StepDefaults
+        self, requests: Mapping[CoalitionCore, CoalitionStepRequest], defaults: StepDefaults
     ) -> bool:
         """Judge the outputs that cross, as the coalitions that decide on them will. Returns whether a state changed."""
         outputs = self._step.outputs
         edges = ((child, parent) for child in outputs.values() for parent in child.parents)
         crossing = {parent for child, parent in edges if not child.deciders <= outputs[parent].deciders}
         by_asset: dict[str, list[_VersionBatch]] = {}
-        for core, share in shares.items():
+        for core, request in requests.items():
             if any(core in outputs[name].deciders for name in crossing):
                 for asset, data in _predict_output_states(
-                    core, share, get_coalition_defaults(core, defaults)
+                    core, request, get_coalition_defaults(core, defaults)
                 ):
                     by_asset.setdefault(asset, []).append(data)
         before, self._parents = (
@@ -251,45 +253,50 @@ def _require_lineage(core: CoalitionCore, version: VerifiedRecord[Materializatio
 
 def _is_governed_partner_asset(core: CoalitionCore, asset: str) -> bool:
     """Whether another member has to vouch for an asset itself, because the coalition's policy covers it."""
-    is_others = core.holdings.epoch.find_asset_writer(asset) not in (None, core.identity.member)
-    return is_others and require_governance(core).is_governed(asset)
+    is_partner_asset = core.record_set.epoch.find_asset_writer(asset) not in (None, core.identity.member)
+    return is_partner_asset and require_governance(core).is_governed(asset)
 
 
-def _merge_equivalent_batches(alike: list[_VersionBatch]) -> Iterator[_VersionBatch]:
+def _merge_equivalent_batches(equivalent: list[_VersionBatch]) -> Iterator[_VersionBatch]:
     """Versions that are alike as one crossing, or as several if one voucher cannot cover them all."""
-    most = VOUCHED_MAX if alike[0].vouched else len(alike)
-    alike = sorted(alike, key=lambda batch: batch.slots)
-    for portion in (alike[at : at + most] for at in range(0, len(alike), most)):
-        versions = tuple(sorted(i for batch in portion for i in batch.versions))
-        yield replace(portion[0], slots=tuple(batch.slots[0] for batch in portion), versions=versions)
+    batch_size = VOUCHER_VERSIONS_MAX if equivalent[0].vouched else len(equivalent)
+    equivalent = sorted(equivalent, key=lambda batch: batch.slots)
+    for chunk in (equivalent[at : at + batch_size] for at in range(0, len(equivalent), batch_size)):
+        versions = tuple(sorted(i for batch in chunk for i in batch.versions))
+        yield replace(chunk[0], slots=tuple(batch.slots[0] for batch in chunk), versions=versions)
 
 
 def _build_version_batch(
-    version: InputVersion, into: CoalitionCore, recognised: Sequence[CoalitionCore]
+    version: InputVersion, target_core: CoalitionCore, recognized: Sequence[CoalitionCore]
 ) -> _VersionBatch:
     """A version with all that any coalition says of it. The first recognised coalition that has it is to vouch."""
     batches: list[_VersionBatch] = []
-    lower, vouched = next((core for core in recognised if core in version.records), None), None
+    source_core, vouched = next((core for core in recognized if core in version.records), None), None
     for core, state in version.get_governance_states().items():
         record = version.records[core]
-        relied, _ = collect_lineage((record.id,), core.holdings.get)
-        is_contested = bool(core.holdings.list_adverse_records({record.id}))
-        spoken = get_version_findings(core.holdings, record, core.clock.now()) if is_contested else None
+        lineage, _ = collect_lineage((record.id,), core.record_set.get)
+        is_contested = bool(core.record_set.list_adverse_records({record.id}))
+        findings = get_version_findings(core.record_set, record, core.clock.now()) if is_contested else None
         governance, source = require_governance(core), VerifiedInput(record, state)
-        classed = collect_input_column_classes(governance, [source], relied)
+        classified = collect_input_column_classes(governance, [source], lineage)
         data = _VersionBatch(
-            (version.slot,), state, _group_column_keys_by_class(classed), spoken is not None and spoken.marked
+            (version.slot,),
+            state,
+            _group_column_keys_by_class(classified),
+            findings is not None and findings.tainted,
         )
-        if core is lower:
-            vouched = VouchedState(core.coalition, build_vouched_state(core.holdings, governance, source))
+        if core is source_core:
+            vouched = VouchedState(core.coalition, build_vouched_state(core.record_set, governance, source))
             # Its columns cross as they are stated, in `_build_crossing`. Its owners have to agree by their own names.
-            named = _translate_vouched_state(into, vouched).data_classes
-            data = replace(data, state=msgspec.structs.replace(state, data_classes=named), columns={})
+            translated_classes = _translate_vouched_state(target_core, vouched).data_classes
+            data = replace(
+                data, state=msgspec.structs.replace(state, data_classes=translated_classes), columns={}
+            )
         batches.append(data)
     data = replace(
         _merge_across_coalitions(batches),
         vouched=vouched,
-        versions=(version.records[lower].id,) if lower else (),
+        versions=(version.records[source_core].id,) if source_core else (),
     )
     owners = {
         *version.map_owners_to_coalitions(),
@@ -300,12 +307,12 @@ def _build_version_batch(
 
 def _translate_vouched_state(core: CoalitionCore, vouched: VouchedState) -> GovernanceState:
     return translate_state(
-        vouched.state, get_active_recognitions(core)[vouched.coalition], core.holdings.epoch.members
+        vouched.state, get_active_recognitions(core)[vouched.coalition], core.record_set.epoch.members
     )
 
 
 def _create_voucher_checker(core: CoalitionCore) -> VoucherChecker:
-    return VoucherChecker(core.holdings, require_governance(core), core.identity.member, core.clock.now())
+    return VoucherChecker(core.record_set, require_governance(core), core.identity.member, core.clock.now())
 
 
 def _iter_vouchable_entries(
@@ -313,54 +320,54 @@ def _iter_vouchable_entries(
 ) -> Iterator[bytes]:
     """The entries of the crossings that this node would vouch for. The core keeps the reasons of the others."""
     for batch in data:
-        for lower in core.coalitions.list_other_cores(core):
-            if batch.vouched is not None and lower.coalition == batch.vouched.coalition:
+        for source_core in core.coalitions.list_other_cores(core):
+            if batch.vouched is not None and source_core.coalition == batch.vouched.coalition:
                 crossing = VoucherCandidate(batch.versions, batch.vouched.state, asset, purpose)
                 if (
-                    objection := _create_voucher_checker(lower).find_objection(crossing, core.coalition)
+                    objection := _create_voucher_checker(source_core).find_objection(crossing, core.coalition)
                 ) is None:
                     yield crossing.compute_entry_digest(core.coalition)
                 else:
-                    core.carried.set_missing_reason(
+                    core.voucher_state.set_missing_reason(
                         crossing.compute_entry_digest(core.coalition), objection.cause
                     )
 
 
 def _predict_output_states(
-    core: CoalitionCore, share: CoalitionStepRequest, defaults: StepDefaults
+    core: CoalitionCore, request: CoalitionStepRequest, defaults: StepDefaults
 ) -> Iterable[tuple[str, _VersionBatch]]:
     """The outputs of a share as they will be if they get the approvals that they need."""
-    case = build_draft_evaluation_context(core, draft_intent(core, share, defaults))
-    judgement = evaluate_vote_request(case)
-    if not isinstance(judgement, EvaluationFault) and any(
-        judged.outcome.needs for judged in judgement.classes
+    context = build_draft_evaluation_context(core, draft_intent(core, request, defaults))
+    evaluation = evaluate_vote_request(context)
+    if not isinstance(evaluation, EvaluationFault) and any(
+        group_evaluation.outcome.needs for group_evaluation in evaluation.classes
     ):
-        needs = merge_reasons(*(judged.outcome.needs for judged in judgement.classes))
-        judgement = evaluate_vote_request(replace(case, granted=assume_needs_met(needs)))
-    if isinstance(judgement, EvaluationFault):
+        needs = merge_reasons(*(group_evaluation.outcome.needs for group_evaluation in evaluation.classes))
+        evaluation = evaluate_vote_request(replace(context, assumed_needs=assume_needs_met(needs)))
+    if isinstance(evaluation, EvaluationFault):
         raise RequestRefusedError(
             "crossing_not_possible",
-            f"The coalition {core.name} cannot evaluate the step ({judgement.code}).",
+            f"The coalition {core.name} cannot evaluate the step ({evaluation.code}).",
             503,
         )
-    for group, judged in zip(case.intent.body.classes, judgement.classes, strict=True):
+    for group, group_evaluation in zip(context.intent.body.classes, evaluation.classes, strict=True):
         # The weight changes with time, and an equal step has to find its intent again.
         state = msgspec.structs.replace(
-            add_obligations_to_state(judged.state, judged.outcome.obligations), weight=0
+            add_obligations_to_state(group_evaluation.state, group_evaluation.outcome.obligations), weight=0
         )
-        classed = collect_input_column_classes(
-            case.governance, [ParentOutput(group.asset, judged.outcome, state, marked=False)], {}
+        classified = collect_input_column_classes(
+            context.governance, [ParentOutput(group.asset, group_evaluation.outcome, state, marked=False)], {}
         )
         slots = tuple(
-            (case.intent.member, group.asset, item.partition, item.generation) for item in group.items
+            (context.intent.member, group.asset, item.partition, item.generation) for item in group.items
         )
-        yield group.asset, _VersionBatch(slots, state, _group_column_keys_by_class(classed))
+        yield group.asset, _VersionBatch(slots, state, _group_column_keys_by_class(classified))
 
 
-def _group_column_keys_by_class(classed: ColumnsByLabel) -> dict[str, frozenset[bytes]]:
+def _group_column_keys_by_class(classified: ColumnsByLabel) -> dict[str, frozenset[bytes]]:
     """The keys of the columns of each class, without the assets in which the classes were given."""
     by_class: dict[str, frozenset[bytes]] = {}
-    for (name, _), keys in classed.items():
+    for (name, _), keys in classified.items():
         by_class[name] = by_class.get(name, frozenset[bytes]()) | keys
     return by_class
 
@@ -377,16 +384,19 @@ def _merge_across_coalitions(parts: Sequence[_VersionBatch]) -> _VersionBatch:
         data_classes=tuple(sorted({name for state in states for name in state.data_classes})),
         restrictions=merge_reasons(*(state.restrictions for state in states)),
     )
-    if len(state.owners) > OWNERS_MAX or max(len(state.data_classes), len(state.restrictions)) > TERMS_MAX:
+    if (
+        len(state.owners) > OWNERS_MAX
+        or max(len(state.data_classes), len(state.restrictions)) > STATE_ENTRIES_MAX
+    ):
         message = (
-            f"{parts[0].slots[0][1]} has more than {TERMS_MAX} owners, classes, or restrictions across its"
+            f"{parts[0].slots[0][1]} has more than {STATE_ENTRIES_MAX} owners, classes, or restrictions across its"
             " coalitions."
         )
         raise RequestRefusedError("crossing_not_possible", message, 422)
     names = {name for part in parts for name in part.columns}
     columns = {name: frozenset(key for part in parts for key in part.columns.get(name, ())) for name in names}
     slots = tuple(sorted({slot for part in parts for slot in part.slots}))
-    return _VersionBatch(slots, state, columns, any(part.marked for part in parts))
+    return _VersionBatch(slots, state, columns, any(part.is_tainted for part in parts))
 
 
 def _compute_origin_id(core: CoalitionCore, data: _VersionBatch) -> bytes:
@@ -394,7 +404,7 @@ def _compute_origin_id(core: CoalitionCore, data: _VersionBatch) -> bytes:
     if data.vouched is not None:
         return compute_origin_digest(core.coalition, data.versions)
     return hmac.digest(
-        core.identity.author.salt_key, encode(["crossing", core.coalition, data.slots]), "sha256"
+        core.identity.signing_identity.salt_key, encode(["crossing", core.coalition, data.slots]), "sha256"
     )
 
 
@@ -402,45 +412,48 @@ def _build_crossing(
     core: CoalitionCore,
     origin: bytes,
     data: _VersionBatch,
-    forms: Sequence[OutputSpec],
+    output_specs: Sequence[OutputSpec],
     notes: Sequence[ColumnAnnotationSpec],
 ) -> Crossing:
     """The crossing of some data into an output: the classes of only those columns that the output can have."""
-    governance, declared = require_governance(core), collect_output_columns(core, forms)
-    classed: ColumnsByLabel = defaultdict(set)
+    governance, declared = require_governance(core), collect_output_columns(core, output_specs)
+    classified: ColumnsByLabel = defaultdict(set)
     state, vouched_keys = data.state, dict[str, frozenset[bytes]]()
     if data.vouched is not None:
-        here = _translate_vouched_state(core, data.vouched)
-        owners = set(state.owners).difference(data.vouched.state.owners).union(here.owners)
+        translated_state = _translate_vouched_state(core, data.vouched)
+        owners = set(state.owners).difference(data.vouched.state.owners).union(translated_state.owners)
         state = msgspec.structs.replace(state, owners=tuple(sorted(owners)))
-        vouched_keys = _group_column_keys_by_class(unpack_column_classes(governance, here.column_classes))
+        vouched_keys = _group_column_keys_by_class(
+            unpack_column_classes(governance, translated_state.column_classes)
+        )
     for name in data.columns.keys() | vouched_keys.keys():
         keys = data.columns.get(name, frozenset[bytes]()).union(vouched_keys.get(name, ()))
-        classed[name, ""] = (
-            set(keys) if declared is None else {EVERY, *map(compute_column_key, declared)} & keys
+        classified[name, ""] = (
+            set(keys) if declared is None else {ALL_COLUMNS_KEY, *map(compute_column_key, declared)} & keys
         )
-        classed[name, ""].update(vouched_keys.get(name, ()))
+        classified[name, ""].update(vouched_keys.get(name, ()))
         for note in notes:
-            read = {
+            source_keys = {
                 key for source in note.sources for key in compute_matching_keys(escape_column_name(source))
             }
-            if keys and (ALL_COLUMNS in note.sources or not keys.isdisjoint(read)):
-                classed[name, ""].add(compute_column_key(escape_column_name(note.name)))
-    state = msgspec.structs.replace(state, column_classes=pack_column_classes(governance, classed))
+            if keys and (ALL_COLUMNS in note.sources or not keys.isdisjoint(source_keys)):
+                classified[name, ""].add(compute_column_key(escape_column_name(note.name)))
+    state = msgspec.structs.replace(state, column_classes=pack_column_classes(governance, classified))
     if not core.is_sole_member:
         state = msgspec.structs.replace(state, weight=0)
     asset = data.slots[0][1]
     is_named = (
-        governance.is_governed(asset) and core.holdings.epoch.find_asset_writer(asset) == core.identity.member
+        governance.is_governed(asset)
+        and core.record_set.epoch.find_asset_writer(asset) == core.identity.member
     )
-    return Crossing(origin, state, asset if is_named else None, data.marked, data.vouched)
+    return Crossing(origin, state, asset if is_named else None, data.is_tainted, data.vouched)
 
 
 def _require_owner_consent(
     core: CoalitionCore, asset: str, purpose: str, data: Sequence[_VersionBatch]
 ) -> None:
     """Check that a coalition can read crossings, and that each owner outside of it has agreed to this one."""
-    if core.holdings.edition < Edition.THIRD:
+    if core.record_set.edition < Edition.THIRD:
         raise RequestRefusedError(
             "crossing_not_possible",
             f"{asset} is derived from data that {core.name} has no record of, and that coalition does not"
@@ -448,19 +461,21 @@ def _require_owner_consent(
             409,
             suggest_upgrade(core.name),
         )
-    if any(PERIOD in term.parameters for batch in data for term in batch.state.restrictions):
+    if any(PERIOD in restriction.parameters for batch in data for restriction in batch.state.restrictions):
         require_withdrawal_period_support(core)
-    outside = {owner for batch in data for owner in batch.state.owners} - core.holdings.epoch.members.keys()
-    lacking: list[str] = []
+    outside = {owner for batch in data for owner in batch.state.owners} - core.record_set.epoch.members.keys()
+    missing_consent: list[str] = []
     if not core.is_sole_member:
         for owner in sorted(outside):
             if is_placeholder_owner(owner):
                 _require_vouched_consent(core, owner, Destination(core.coalition, asset, purpose), data)
             elif not allows_transfer_into(core, owner, asset, purpose):
-                lacking.append(owner)
-    if lacking:
-        owner, *others = lacking
-        seats = (other.name for other in core.coalitions if owner in other.holdings.epoch.members)
+                missing_consent.append(owner)
+    if missing_consent:
+        owner, *others = missing_consent
+        owner_coalitions = (
+            other.name for other in core.coalitions if owner in other.record_set.epoch.members
+        )
         raise RequestRefusedError(
             "crossing_not_agreed",
             (
@@ -470,22 +485,22 @@ def _require_owner_consent(
             + (f" Consent is also missing from {', '.join(others)}." if others else ""),
             409,
             f"Ask {owner} to run: comity transition publish --type cross --to {core.coalition.hex()} --asset"
-            f" {quote_for_shell(asset)} --coalition {quote_for_shell(next(seats, 'NAME'))}",
+            f" {quote_for_shell(asset)} --coalition {quote_for_shell(next(owner_coalitions, 'NAME'))}",
         )
 
 
 def _require_output_sealed(core: CoalitionCore, asset: str, data: Sequence[_VersionBatch]) -> None:
     """Check that data which a recognised coalition seals enter only an asset that is sealed here, too."""
-    below = {lower.coalition: lower for lower in list_recognized_source_cores(core)}
+    source_cores = {source_core.coalition: source_core for source_core in list_recognized_source_cores(core)}
     for batch, vouched in ((batch, batch.vouched) for batch in data if batch.vouched is not None):
-        lower = below[vouched.coalition]
+        source_core = source_cores[vouched.coalition]
         inherited_from = None if require_governance(core).is_governed(asset) else batch.state
-        if should_seal_asset(lower, batch.slots[0][1], vouched.state) and not should_seal_asset(
+        if should_seal_asset(source_core, batch.slots[0][1], vouched.state) and not should_seal_asset(
             core, asset, inherited_from
         ):
             raise RequestRefusedError(
                 "crossing_not_possible",
-                f"{asset} is derived from data that is sealed in {lower.name}, but the policy of {core.name}"
+                f"{asset} is derived from data that is sealed in {source_core.name}, but the policy of {core.name}"
                 " does not seal it.",
                 409,
                 f"Ask the members of {core.name} to add the asset's data class to `sealed` in their policy.",
@@ -499,25 +514,31 @@ def _require_vouched_consent(
     for batch in data:
         if owner not in batch.state.owners or is_placeholder_owner(owner, core.coalition):
             continue
-        held: dict[CoalitionCore, list[bytes]] = {}
+        ids_by_coalition: dict[CoalitionCore, list[bytes]] = {}
         versions = [
             version for slot in batch.slots for version in core.coalitions.find_versions_in_slot(slot)
         ]
-        for holder, record in versions:
-            held.setdefault(holder, []).append(record.id)
-        asked = [(_create_voucher_checker(holder), tuple(ids)) for holder, ids in held.items()]
-        if all(examiner.list_nonconsenting_owners(ids, [owner], to) for examiner, ids in asked):
+        for coalition_core, record in versions:
+            ids_by_coalition.setdefault(coalition_core, []).append(record.id)
+        checks = [
+            (_create_voucher_checker(coalition_core), tuple(ids))
+            for coalition_core, ids in ids_by_coalition.items()
+        ]
+        if all(checker.list_nonconsenting_owners(ids, [owner], to) for checker, ids in checks):
             # Data that are wrong or out of date lose their vouchers, too. That is then the cause to tell.
             for version in versions:
                 _require_lineage(*version)
-            lacks = (examiner.find_missing_voucher(ids, owner) for examiner, ids in asked)
-            if lack := next(filter(None, lacks), None):
+            voucher_problems = (checker.find_missing_voucher(ids, owner) for checker, ids in checks)
+            if voucher_problem := next(filter(None, voucher_problems), None):
                 text = (
                     f"{to.asset} requires valid vouchers for its inputs:"
-                    f" {convert_cause_to_reason(lack.cause).describe()}"
+                    f" {convert_cause_to_reason(voucher_problem.cause).describe()}"
                 )
                 raise RequestRefusedError(
-                    "crossing_not_agreed", text, 409, f"For details, run: comity cause {lack.cause.code}"
+                    "crossing_not_agreed",
+                    text,
+                    409,
+                    f"For details, run: comity cause {voucher_problem.cause.code}",
                 )
             copy_first = (
                 f"To combine data in a coalition that recognizes {core.name}, first give every member there"
@@ -528,7 +549,14 @@ def _require_vouched_consent(
                 f"{to.asset} is derived from data from the recognized coalition {owner}, but no active"
                 f" voucher confirms that the data's owners consent to transferring it to {core.name}.",
                 409,
-                (copy_first if any(core in list_recognized_source_cores(holder) for holder in held) else "")
+                (
+                    copy_first
+                    if any(
+                        core in list_recognized_source_cores(coalition_core)
+                        for coalition_core in ids_by_coalition
+                    )
+                    else ""
+                )
                 + (
                     "The owners must run this command in their coalition, and you must run it in the"
                     " coalition that recognizes theirs: comity transition publish --type cross --to"

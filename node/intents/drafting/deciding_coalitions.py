@@ -18,7 +18,7 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import InputSpec, OutputSpec, StepRequest
 from comity.node.core.coalitions import get_certificate_expiry
 from comity.node.core.core import CoalitionCore
-from comity.node.core.covered_assets import OUT
+from comity.node.core.covered_assets import GOVERNANCE_MISSING
 from comity.node.core.heads import find_latest_heads
 from comity.node.derived_state.assets import ADOPTION, require_governance, resolve_asset_id
 from comity.node.intents.drafting.drafts import require_coalitions_available, resolve_output_asset_ids
@@ -42,7 +42,11 @@ class InputVersion:
         return record.member, record.body.asset, record.body.partition, record.body.generation
 
     def get_governance_states(self) -> dict[CoalitionCore, GovernanceState]:
-        return {core: twin.header.governance for core, twin in self.records.items() if twin.header.governance}
+        return {
+            core: coalition_record.header.governance
+            for core, coalition_record in self.records.items()
+            if coalition_record.header.governance
+        }
 
     def map_owners_to_coalitions(self) -> dict[str, list[CoalitionCore]]:
         """The other owners, each with the coalitions in which it is heard.
@@ -50,29 +54,31 @@ class InputVersion:
         An owner is heard where it is a member, and only the records there say whether it has released its say. If it
         is a member nowhere, it has agreed that its data cross into a coalition, and that one is heard in its place.
         """
-        states, heard_in = self.get_governance_states(), dict[str, list[CoalitionCore]]()
+        states, coalitions_by_owner = self.get_governance_states(), dict[str, list[CoalitionCore]]()
         for owner in sorted(
             {owner for core, state in states.items() for owner in _iter_other_owners(core, state)}
         ):
-            member_in = [core for core in states if was_member(core.holdings.chain, owner)]
+            member_in = [core for core in states if was_member(core.record_set.chain, owner)]
             if not member_in and any(is_placeholder_owner(owner, core.coalition) for core in states):
                 # The record in that coalition names the owners themselves.
                 continue
             if not member_in and _is_represented_by_placeholder(owner, states):
                 continue
             if not member_in:
-                heard_in[owner] = [core for core in states if not core.is_sole_member]
+                coalitions_by_owner[owner] = [core for core in states if not core.is_sole_member]
             elif owning := [core for core in member_in if owner in states[core].owners]:
-                heard_in[owner] = [_follow_successors(core, owner) for core in owning]
-        return heard_in
+                coalitions_by_owner[owner] = [_follow_successors(core, owner) for core in owning]
+        return coalitions_by_owner
 
 
 def _is_represented_by_placeholder(owner: str, states: Mapping[CoalitionCore, GovernanceState]) -> bool:
     """Whether only the organization's own coalition names an owner, and the others name the stand-in of its region."""
-    shared = {name for core, state in states.items() if not core.is_sole_member for name in state.owners}
-    regions = (core for core in next(iter(states)).coalitions if was_member(core.holdings.chain, owner))
-    return owner not in shared and any(
-        is_placeholder_owner(name, core.coalition) for core in regions for name in shared
+    shared_owners = {
+        name for core, state in states.items() if not core.is_sole_member for name in state.owners
+    }
+    regions = (core for core in next(iter(states)).coalitions if was_member(core.record_set.chain, owner))
+    return owner not in shared_owners and any(
+        is_placeholder_owner(name, core.coalition) for core in regions for name in shared_owners
     )
 
 
@@ -82,10 +88,10 @@ def _iter_other_owners(core: CoalitionCore, state: GovernanceState) -> Iterator[
 
 def _follow_successors(core: CoalitionCore, owner: str) -> CoalitionCore:
     """The coalition that has taken the place of another, if an owner went along; otherwise the same."""
-    later = core.coalitions.find_successor(core)
+    successor = core.coalitions.find_successor(core)
     return (
-        _follow_successors(later, owner)
-        if later is not None and owner in later.holdings.epoch.members
+        _follow_successors(successor, owner)
+        if successor is not None and owner in successor.record_set.epoch.members
         else core
     )
 
@@ -93,10 +99,12 @@ def _follow_successors(core: CoalitionCore, owner: str) -> CoalitionCore:
 def find_latest_input_version(
     cores: Iterable[CoalitionCore], asset: str, partition: str, realm: str
 ) -> InputVersion | None:
-    """The records that `newest_heads` names; None if no coalition has one."""
+    """The records that `find_latest_heads` names; None if no coalition has one."""
     heads = find_latest_heads(cores, asset, partition, realm).items()
     records = {
-        core: twin for core, i in heads if (twin := core.holdings.get(i, MaterializationRecord)) is not None
+        core: coalition_record
+        for core, i in heads
+        if (coalition_record := core.record_set.get(i, MaterializationRecord)) is not None
     }
     return InputVersion(records) if records else None
 
@@ -110,7 +118,7 @@ class RequestedOutput:
         parents: the other outputs of the step that it is made from.
     """
 
-    forms: list[OutputSpec]
+    specs: list[OutputSpec]
     inputs: frozenset[str]
     parents: frozenset[str]
     deciders: frozenset[CoalitionCore] = frozenset()
@@ -126,7 +134,7 @@ class StepCoalitionPlan:
         deciders: the coalitions with partners first. Empty if no policy covers the step.
     """
 
-    form: StepRequest
+    request: StepRequest
     realm: str
     inputs: dict[str, list[tuple[InputSpec, InputVersion | None]]]
     outputs: dict[str, RequestedOutput]
@@ -137,7 +145,7 @@ class StepCoalitionPlan:
 
 
 def split_step_by_coalition(
-    cores: Sequence[CoalitionCore], form: StepRequest, realm: str
+    cores: Sequence[CoalitionCore], request: StepRequest, realm: str
 ) -> StepCoalitionPlan:
     """Divide a step among coalitions.
 
@@ -146,16 +154,16 @@ def split_step_by_coalition(
             `owner_departed`; `intent_unwritable`: assets are made from each other.
     """
     first = cores[0]
-    require_coalitions_available(first, form)
-    if (form.orchestrator, form.step) == ADOPTION:
-        form = _add_replaced_versions_as_inputs(cores, form, realm)
+    require_coalitions_available(first, request)
+    if (request.orchestrator, request.step) == ADOPTION:
+        request = _add_replaced_versions_as_inputs(cores, request, realm)
     inputs: dict[str, list[tuple[InputSpec, InputVersion | None]]] = {}
-    for entry in form.inputs:
+    for entry in request.inputs:
         asset = resolve_asset_id(first, entry.asset)
         inputs.setdefault(asset, []).append(
             (entry, find_latest_input_version(cores, asset, entry.partition, realm))
         )
-    step = StepCoalitionPlan(form, realm, inputs, _plan_outputs(first, form, frozenset(inputs)), [])
+    step = StepCoalitionPlan(request, realm, inputs, _plan_outputs(first, request, frozenset(inputs)), [])
     present = [core for core in cores if first.coalitions.get_membership_status(core) == "member"] or list(
         cores
     )
@@ -167,21 +175,28 @@ def split_step_by_coalition(
         _require_still_member(covered, present, "governs this step")
         return step
     _require_not_removed(covered)
-    above = [core for core in present if all(map(require_governance(core).is_governed, step.outputs))]
-    heard_for = {asset: _find_owner_coalitions(step.list_input_versions(asset), above) for asset in inputs}
-    heard: dict[str, set[CoalitionCore]] = {}
+    alliances = [core for core in present if all(map(require_governance(core).is_governed, step.outputs))]
+    owner_coalitions_by_input = {
+        asset: _find_owner_coalitions(step.list_input_versions(asset), alliances) for asset in inputs
+    }
+    owner_coalitions: dict[str, set[CoalitionCore]] = {}
     deciders: dict[str, set[CoalitionCore]] = {}
     for asset, output in step.outputs.items():
-        before = (*(heard_for[name] for name in output.inputs), *(heard[name] for name in output.parents))
-        heard[asset] = set[CoalitionCore]().union(*before)
-        _require_still_member(heard[asset], present, f"has members that own data upstream of {asset}")
-        deciders[asset] = heard[asset] | covering[asset].intersection(present)
+        upstream = (
+            *(owner_coalitions_by_input[name] for name in output.inputs),
+            *(owner_coalitions[name] for name in output.parents),
+        )
+        owner_coalitions[asset] = set[CoalitionCore]().union(*upstream)
+        _require_still_member(
+            owner_coalitions[asset], present, f"has members that own data upstream of {asset}"
+        )
+        deciders[asset] = owner_coalitions[asset] | covering[asset].intersection(present)
     # A governed step makes nothing without a record. The organization's own coalition takes what no policy covers.
-    otherwise = [core for core in present if core.is_sole_member] + [
+    fallbacks = [core for core in present if core.is_sole_member] + [
         core for core in present if core in covered
     ]
     outputs = {
-        asset: replace(output, deciders=frozenset(deciders[asset] or otherwise[:1]))
+        asset: replace(output, deciders=frozenset(deciders[asset] or fallbacks[:1]))
         for asset, output in step.outputs.items()
     }
     deciding = [core for core in present if any(core in output.deciders for output in outputs.values())]
@@ -190,35 +205,35 @@ def split_step_by_coalition(
 
 
 def _add_replaced_versions_as_inputs(
-    cores: Sequence[CoalitionCore], form: StepRequest, realm: str
+    cores: Sequence[CoalitionCore], request: StepRequest, realm: str
 ) -> StepRequest:
     """An adoption that is made from the versions that it replaces. Otherwise they would lose owners and classes."""
-    slots = ((output, resolve_asset_id(cores[0], output.asset)) for output in form.outputs)
+    slots = ((output, resolve_asset_id(cores[0], output.asset)) for output in request.outputs)
     known = [
         out
         for out, asset in slots
         if find_latest_input_version(cores, asset, out.partition, realm) is not None
     ]
     return replace(
-        form,
+        request,
         inputs=[InputSpec(output.asset, output.partition) for output in known],
-        outputs=[replace(output, reads=[output.asset]) for output in form.outputs],
+        outputs=[replace(output, reads=[output.asset]) for output in request.outputs],
     )
 
 
 def _plan_outputs(
-    core: CoalitionCore, form: StepRequest, inputs: frozenset[str]
+    core: CoalitionCore, request: StepRequest, inputs: frozenset[str]
 ) -> dict[str, RequestedOutput]:
-    forms: dict[str, list[OutputSpec]] = {}
-    ids = resolve_output_asset_ids(core, form)
-    for output in form.outputs:
-        forms.setdefault(ids[output.asset], []).append(output)
+    specs: dict[str, list[OutputSpec]] = {}
+    ids = resolve_output_asset_ids(core, request)
+    for output in request.outputs:
+        specs.setdefault(ids[output.asset], []).append(output)
     outputs: dict[str, RequestedOutput] = {}
-    for asset, listed in forms.items():
-        names = next((output.reads for output in listed if output.reads is not None), None)
+    for asset, asset_specs in specs.items():
+        names = next((output.reads for output in asset_specs if output.reads is not None), None)
         read = frozenset(resolve_asset_id(core, name) for name in names or ())
         outputs[asset] = RequestedOutput(
-            listed, inputs if names is None else inputs & read, read.intersection(forms) - {asset}
+            asset_specs, inputs if names is None else inputs & read, read.intersection(specs) - {asset}
         )
     try:
         order = TopologicalSorter({asset: output.parents for asset, output in outputs.items()}).static_order()
@@ -237,12 +252,12 @@ def _find_governing_coalitions(
         core
         for core in cores
         if any(map(require_governance(core).is_governed, (asset, *output.inputs, *output.parents)))
-        or core.holdings.epoch.find_asset_writer(asset) not in (None, core.identity.member)
+        or core.record_set.epoch.find_asset_writer(asset) not in (None, core.identity.member)
     }
 
 
 def _find_owner_coalitions(
-    versions: Iterable[InputVersion], above: Sequence[CoalitionCore]
+    versions: Iterable[InputVersion], alliances: Sequence[CoalitionCore]
 ) -> set[CoalitionCore]:
     """The coalitions in which the other owners of some versions are heard.
 
@@ -250,17 +265,17 @@ def _find_owner_coalitions(
         above: the coalitions that govern all outputs. In these, a carrier reads its vouched versions like any other
             member. Otherwise it could pool them only if the data of all regions crossed into its own.
     """
-    heard: set[CoalitionCore] = set()
+    owner_coalitions: set[CoalitionCore] = set()
     for version in versions:
-        left = {
+        exempt_regions = {
             region
             for core, state in version.get_governance_states().items()
-            for region in (version.records if state.vouched and core in above else ())
+            for region in (version.records if state.vouched and core in alliances else ())
             if any(is_placeholder_owner(owner, region.coalition) for owner in state.owners)
             and _is_released_to_alliance(version, region, core)
         }
-        for owner, seats in version.map_owners_to_coalitions().items():
-            if not seats:
+        for owner, coalitions in version.map_owners_to_coalitions().items():
+            if not coalitions:
                 text = (
                     f"{owner} owns data in {version.slot[1]}, but this node no longer shares a coalition"
                     " with it and cannot request its consent."
@@ -268,34 +283,37 @@ def _find_owner_coalitions(
                 raise RequestRefusedError(
                     "owner_departed", text, 409, "Rejoin the coalition that the data came from."
                 )
-            heard.update(core for core in seats if core not in left)
-    return heard
+            owner_coalitions.update(core for core in coalitions if core not in exempt_regions)
+    return owner_coalitions
 
 
-def _is_released_to_alliance(version: InputVersion, region: CoalitionCore, above: CoalitionCore) -> bool:
+def _is_released_to_alliance(version: InputVersion, region: CoalitionCore, alliance: CoalitionCore) -> bool:
     """Whether a region lets all members above have a version. Otherwise its releases must hold for results, too."""
     record, governance, now = version.records[region], require_governance(region), region.clock.now()
-    return not any(bundle.policy.releases for bundle in governance.bundles) or all(
-        was_exported_to(above.holdings, version.records[above], member)
+    return not any(bundle.policy.releases for bundle in governance.policies) or all(
+        was_exported_to(alliance.record_set, version.records[alliance], member)
         # A version that was approved by itself can still be declined or outdated.
         or not (
-            (lacks := find_release_needs(region.holdings, governance, record, member, now))
-            or lacks.each_version
+            (blockers := find_release_needs(region.record_set, governance, record, member, now))
+            or blockers.each_version
         )
-        for member in above.holdings.epoch.members.keys() - {above.identity.member}
+        for member in alliance.record_set.epoch.members.keys() - {alliance.identity.member}
     )
 
 
 def _require_unexpired_certificates(cores: Iterable[CoalitionCore]) -> None:
     """An intent under a certificate that has ended would be refused even after the renewal. So the step waits."""
     for core in cores:
-        if (ends := get_certificate_expiry(core)) is not None and ends <= core.clock.now():
+        if (expires_at := get_certificate_expiry(core)) is not None and expires_at <= core.clock.now():
             message = (
                 f"The coalition {core.name} governs this step but is unavailable, because this node's"
                 " certificate for it expired"
             )
             raise RequestRefusedError(
-                OUT, f"{message} on {format_utc_timestamp(ends)}.", 503, "Run `comity renew`."
+                GOVERNANCE_MISSING,
+                f"{message} on {format_utc_timestamp(expires_at)}.",
+                503,
+                "Run `comity renew`.",
             )
 
 
@@ -313,13 +331,13 @@ def _require_not_removed(covering: Iterable[CoalitionCore]) -> None:
 
 
 def _require_still_member(
-    needed: Iterable[CoalitionCore], present: Sequence[CoalitionCore], because: str
+    needed: Iterable[CoalitionCore], present: Sequence[CoalitionCore], reason: str
 ) -> None:
-    gone = sorted(core.name for core in needed if core not in present)
-    if gone:
+    left_coalitions = sorted(core.name for core in needed if core not in present)
+    if left_coalitions:
         raise RequestRefusedError(
             "member_left",
-            f"The coalition {gone[0]} {because}, but your organization is no longer part of it.",
+            f"The coalition {left_coalitions[0]} {reason}, but your organization is no longer part of it.",
             409,
             "Run `comity coalition list` to see your coalitions. You can move your own assets to a policy"
             " in another coalition.",

@@ -60,7 +60,7 @@ from comity.protocol.bodies.execution import (
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.execution_modes import ExecutionMode, get_mode_environment
 from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
-from comity.protocol.limits import ASK_AGE_S_MAX
+from comity.protocol.limits import VOTE_REQUEST_AGE_S_MAX
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import PRODUCTION, sha256
@@ -69,7 +69,7 @@ from comity.protocol.serialization.name_escaping import escape_column_name
 ATTEMPTS_MAX: Final = 100
 """Attempts of one intent: the retries of a step in its run, and in the runs that execute that run again. Each attempt
 begins before its work. A start has no larger number."""
-RUN_CHARS: Final = 255
+RUN_ID_CHARS_MAX: Final = 255
 """Characters of a run's id that an intent and a start contain: as many as a short text holds."""
 
 
@@ -80,7 +80,7 @@ the columns are an export's list."""
 
 @dataclass(frozen=True, slots=True)
 class CoalitionStepRequest(StepRequest):
-    """The outputs of a step that concern one coalition, and the inputs that it has records of. See `shares_of`.
+    """The outputs of a step that concern one coalition, and the inputs that it has records of. See `build_coalition_requests`.
 
     Attributes:
         crossings: by output, the data that it is made from and that only other coalitions have records of.
@@ -106,21 +106,22 @@ class IntentDraft:
     """An intent that is not filed yet, with the records that come with it."""
 
     intent: SignedRecord
-    offered: tuple[SignedRecord, ...]
+    attached_records: tuple[SignedRecord, ...]
     dedup: bytes
-    dedup_before: bytes
+    legacy_dedup: bytes
     """The same with the code as earlier releases of the bridge name it."""
     vouchable: frozenset[bytes] = frozenset()
 
 
-def resolve_output_asset_ids(core: CoalitionCore, form: StepRequest) -> dict[str, str]:
+def resolve_output_asset_ids(core: CoalitionCore, request: StepRequest) -> dict[str, str]:
     """The whole id of each name among a step's outputs. Thousands of partitions may share a name."""
     return {
-        name: resolve_asset_id(core, name) for name in dict.fromkeys(output.asset for output in form.outputs)
+        name: resolve_asset_id(core, name)
+        for name in dict.fromkeys(output.asset for output in request.outputs)
     }
 
 
-def is_governed(core: CoalitionCore, form: StepRequest) -> bool:
+def is_governed(core: CoalitionCore, request: StepRequest) -> bool:
     """Whether signed policy covers an output or an input of a step: a step that reads a governed input is governed.
 
     A step that would make another member's asset is always governed, because only the asset's writer makes it.
@@ -129,55 +130,55 @@ def is_governed(core: CoalitionCore, form: StepRequest) -> bool:
         Refused: `governance_missing`, also if a coalition that is out has a say on the step.
     """
     governance = require_governance(core)
-    if isinstance(form, CoalitionStepRequest):
+    if isinstance(request, CoalitionStepRequest):
         return True
-    require_coalitions_available(core, form)
-    outputs = resolve_output_asset_ids(core, form).values()
+    require_coalitions_available(core, request)
+    outputs = resolve_output_asset_ids(core, request).values()
     if any(
-        core.holdings.epoch.find_asset_writer(name) not in (None, core.identity.member) for name in outputs
+        core.record_set.epoch.find_asset_writer(name) not in (None, core.identity.member) for name in outputs
     ):
         return True
     return any(
         map(
             governance.is_governed,
-            [*outputs, *(resolve_asset_id(core, entry.asset) for entry in form.inputs)],
+            [*outputs, *(resolve_asset_id(core, entry.asset) for entry in request.inputs)],
         )
     )
 
 
-def require_coalitions_available(core: CoalitionCore, form: StepRequest) -> None:
+def require_coalitions_available(core: CoalitionCore, request: StepRequest) -> None:
     """Check that no coalition which is out has a say on a step, unless all that it makes is in audit mode.
 
     Raises:
         Refused: `governance_missing`.
     """
-    if core.coalitions.out:
-        outputs = resolve_output_asset_ids(core, form).values()
+    if core.coalitions.unavailable:
+        outputs = resolve_output_asset_ids(core, request).values()
         if not outputs or not all(map(core.read_audit_mode().covers, outputs)):
             core.coalitions.require_coalitions_available(
-                [*outputs, *(resolve_asset_id(core, entry.asset) for entry in form.inputs)]
+                [*outputs, *(resolve_asset_id(core, entry.asset) for entry in request.inputs)]
             )
 
 
-def is_covered_by_audit_mode(core: CoalitionCore, form: StepRequest) -> bool:
+def is_covered_by_audit_mode(core: CoalitionCore, request: StepRequest) -> bool:
     """Whether a step runs as before, and the node only records how it would have decided on the step.
 
     Audit mode has to cover everything that the step makes, or else every governed asset that it makes or reads.
     """
-    observed = core.read_audit_mode()
-    if not observed.patterns or isinstance(form, CoalitionStepRequest):
+    audit_mode = core.read_audit_mode()
+    if not audit_mode.patterns or isinstance(request, CoalitionStepRequest):
         return False
-    outputs = resolve_output_asset_ids(core, form).values()
-    if outputs and all(map(observed.covers, outputs)):
+    outputs = resolve_output_asset_ids(core, request).values()
+    if outputs and all(map(audit_mode.covers, outputs)):
         return True
-    governance = core.holdings.get_governance()
-    concerned = {*outputs, *(resolve_asset_id(core, entry.asset) for entry in form.inputs)}
-    named = [name for name in concerned if governance is None or governance.is_governed(name)]
-    return bool(named) and all(map(observed.covers, named))
+    governance = core.record_set.get_governance()
+    step_assets = {*outputs, *(resolve_asset_id(core, entry.asset) for entry in request.inputs)}
+    governed = [name for name in step_assets if governance is None or governance.is_governed(name)]
+    return bool(governed) and all(map(audit_mode.covers, governed))
 
 
 def resolve_input_versions(
-    core: CoalitionCore, slots: Iterable[tuple[str, str]], realm: str, kept: frozenset[str] | None
+    core: CoalitionCore, slots: Iterable[tuple[str, str]], realm: str, output_columns: frozenset[str] | None
 ) -> tuple[set[bytes], list[tuple[str, str]]]:
     """The newest promoted actuations of `slots` (asset, partition) that a realm can see, and the missing slots.
 
@@ -187,16 +188,16 @@ def resolve_input_versions(
     A version that holds columns which policy withholds today is missing until it is made again.
 
     Args:
-        kept: the columns that the step makes, as in `columns_made`.
+        kept: the columns that the step makes, as in `collect_output_columns`.
     """
-    governance = core.holdings.get_governance()
+    governance = core.record_set.get_governance()
     by_asset: dict[str, set[bytes]] = {}
     missing: list[tuple[str, str]] = []
     outdated: list[tuple[str, str]] = []
     for name, partition in slots:
         asset = resolve_asset_id(core, name)
         heads = list_effective_heads(core, asset, partition, realm)
-        if heads and find_outdated_columns(core, heads[0].actuation, kept):
+        if heads and find_outdated_columns(core, heads[0].actuation, output_columns):
             outdated.append((asset, partition))
         elif heads:
             by_asset.setdefault(asset, set()).add(heads[0].actuation)
@@ -210,79 +211,82 @@ def find_missing_inputs(
     core: CoalitionCore,
     slots: Iterable[tuple[str, str]],
     realm: str = PRODUCTION,
-    kept: frozenset[str] | None = None,
+    output_columns: frozenset[str] | None = None,
 ) -> list[tuple[str, str]]:
-    """The missing slots, as in `versions_read`."""
-    return resolve_input_versions(core, slots, realm, kept)[1]
+    """The missing slots, as in `resolve_input_versions`."""
+    return resolve_input_versions(core, slots, realm, output_columns)[1]
 
 
 def collect_output_columns(core: CoalitionCore, outputs: Iterable[OutputSpec]) -> frozenset[str] | None:
     """All columns that a step may make, as records hold them. None if an output may have any column."""
-    listed = [_get_declared_columns(core, alike[0]) for alike in _group_equivalent_outputs(outputs)]
+    listed = [_get_declared_columns(core, equivalent[0]) for equivalent in _group_equivalent_outputs(outputs)]
     return frozenset(name for columns in listed for name in columns) if all(listed) else None
 
 
 def _group_equivalent_outputs(outputs: Iterable[OutputSpec]) -> Iterator[list[OutputSpec]]:
     """Outputs in a row that have the same origins and belong to one class, such as the partitions of an asset."""
     declarations = attrgetter("asset", "columns", "media_type", "reversible", "external_effect", "reads")
-    return (list(alike) for _, alike in groupby(outputs, declarations))
+    return (list(equivalent) for _, equivalent in groupby(outputs, declarations))
 
 
-def get_original_run_id(form: StepRequest) -> str:
+def get_original_run_id(request: StepRequest) -> str:
     """The run that a step belongs to: the run that its own one continues, or else its own."""
-    return form.continues or form.run
+    return request.continues or request.run
 
 
 def draft_intent(
-    core: CoalitionCore, form: StepRequest, defaults: StepDefaults, way: ExecutionMode = "staged"
+    core: CoalitionCore, request: StepRequest, defaults: StepDefaults, way: ExecutionMode = "staged"
 ) -> IntentDraft:
     """Write the intent of a step, in one way.
 
     Raises:
         Refused: the step cannot become an intent: no credential, an input without lineage, an invalid ticket.
     """
-    run = _build_run_reference(core, form)
-    ticket = verify_launch_ticket(core, form.ticket, run)
-    credential = resolve_step_credential(core, form, defaults)
-    purpose = resolve_purpose(core, form.purpose or defaults.purpose)
+    run = _build_run_reference(core, request)
+    ticket = verify_launch_ticket(core, request.ticket, run)
+    credential = resolve_step_credential(core, request, defaults)
+    purpose = resolve_purpose(core, request.purpose or defaults.purpose)
     validate_purpose(
-        core, purpose, credential.body, is_known=isinstance(form, CoalitionStepRequest) and form.purpose_known
+        core,
+        purpose,
+        credential.body,
+        is_known=isinstance(request, CoalitionStepRequest) and request.purpose_known,
     )
     realm = get_mode_environment(way) or get_credential_environment(credential.body)
-    ids = resolve_output_asset_ids(core, form)
-    outputs = {ids[output.asset]: output for output in form.outputs}
-    classes = add_column_annotations(
+    ids = resolve_output_asset_ids(core, request)
+    outputs = {ids[output.asset]: output for output in request.outputs}
+    partition_groups = add_column_annotations(
         core,
-        _build_partition_groups(core, form, realm),
+        _build_partition_groups(core, request, realm),
         outputs,
-        copies=get_applicable_column_copies(core, form),
+        copies=get_applicable_column_copies(core, request),
     )
-    code = parse_hex_id(form.code, "code")
-    digests = [sha256(encode(group)) for group in classes]
+    code = parse_hex_id(request.code, "code")
+    digests = [sha256(encode(group)) for group in partition_groups]
 
     def compute_dedup_key(digest: bytes) -> bytes:
         """Equal for intents that ask for the same work with this code."""
-        asked = {
+        key_fields = {
             "classes": digests,
             "code": digest,
             "credential": credential.id,
-            "job": form.job,
+            "job": request.job,
             "purpose": purpose,
-            "step": form.step,
+            "step": request.step,
         }
-        if form.column_copies:
-            asked["column_copies"] = sha256(msgspec.json.encode(form.column_copies))
+        if request.column_copies:
+            key_fields["column_copies"] = sha256(msgspec.json.encode(request.column_copies))
         if way != "staged":
-            asked["way"] = way
-        if form.configuration:
-            asked["configuration"] = parse_hex_id(form.configuration, "configuration")
-        return sha256(encode(asked))
+            key_fields["way"] = way
+        if request.configuration:
+            key_fields["configuration"] = parse_hex_id(request.configuration, "configuration")
+        return sha256(encode(key_fields))
 
     dedup = compute_dedup_key(code)
     # In version 0.1.0 the bridge named the code of the evidence, with files that nothing uses.
-    before = (
-        compute_dedup_key(parse_hex_id(form.context.code, "context.code"))
-        if form.context is not None
+    legacy_dedup = (
+        compute_dedup_key(parse_hex_id(request.context.code, "context.code"))
+        if request.context is not None
         else dedup
     )
     now = core.clock.now()
@@ -296,29 +300,33 @@ def draft_intent(
         purpose=purpose,
         code=CodeReference(
             digest=code,
-            location="" if _must_hide_other_coalitions(core) else form.location[:255],
-            revision=form.revision[:255],
+            location="" if _must_hide_other_coalitions(core) else request.location[:255],
+            revision=request.revision[:255],
         ),
         run=run,
-        classes=classes,
-        expires=now + ASK_AGE_S_MAX - withdrawn - len(form.column_copies),
+        classes=partition_groups,
+        expires=now + VOTE_REQUEST_AGE_S_MAX - withdrawn - len(request.column_copies),
         attempts_max=ATTEMPTS_MAX,
     )
-    require_within_limits(body, core.holdings.edition)
+    require_within_limits(body, core.record_set.edition)
     try:
-        under = (ticket.id,) if ticket is not None else ()
-        intent = core.identity.author.create_record("intent", body, now, realm=realm, subject=under)
+        subject = (ticket.id,) if ticket is not None else ()
+        intent = core.identity.signing_identity.create_record(
+            "intent", body, now, realm=realm, subject=subject
+        )
     except (LocalProtocolError, DecodeError) as exc:
         raise RequestRefusedError("intent_unwritable", describe_validation_error(exc, body), 422) from exc
-    offered = [ticket] if ticket is not None else []
-    if form.context is not None:
-        offered.append(sign_attestation(core, intent.id, form.context, collect_source_digests(classes)))
+    attached_records = [ticket] if ticket is not None else []
+    if request.context is not None:
+        attached_records.append(
+            sign_attestation(core, intent.id, request.context, collect_source_digests(partition_groups))
+        )
     return IntentDraft(
         intent,
-        tuple(offered),
+        tuple(attached_records),
         dedup,
-        before,
-        form.vouchable if isinstance(form, CoalitionStepRequest) else frozenset(),
+        legacy_dedup,
+        request.vouchable if isinstance(request, CoalitionStepRequest) else frozenset(),
     )
 
 
@@ -327,47 +335,51 @@ def _must_hide_other_coalitions(core: CoalitionCore) -> bool:
     return core.coalitions.has_multiple and not core.is_sole_member
 
 
-def _build_run_reference(core: CoalitionCore, form: StepRequest) -> RunReference:
+def _build_run_reference(core: CoalitionCore, request: StepRequest) -> RunReference:
     """The run as an intent names it. Refuses a run whose id does not show that it continues `form.continues`."""
-    if form.continues and not is_continuation(form.run, form.continues):
+    if request.continues and not is_continuation(request.run, request.continues):
         raise RequestRefusedError(
             "form_invalid",
-            f"Run {form.run[:64]} is not a continuation of run {form.continues[:64]}. The request says that"
+            f"Run {request.run[:64]} is not a continuation of run {request.continues[:64]}. The request says that"
             " it replaces that run, but its ID was not derived from that run's ID.",
             422,
         )
-    step, job = form.step, form.job
+    step, job = request.step, request.job
     if _must_hide_other_coalitions(core):
         # Names of steps and jobs tell of other assets. Only voters who check a launch ticket need the job.
-        step = "" if isinstance(form, CoalitionStepRequest) and not form.is_whole else step
-        job = job if form.ticket or form.credential else ""
-    return RunReference(form.orchestrator[:255], get_original_run_id(form)[:RUN_CHARS], step[:255], job[:255])
+        step = "" if isinstance(request, CoalitionStepRequest) and not request.is_whole else step
+        job = job if request.ticket or request.credential else ""
+    return RunReference(
+        request.orchestrator[:255], get_original_run_id(request)[:RUN_ID_CHARS_MAX], step[:255], job[:255]
+    )
 
 
-def compute_source_digests(core: CoalitionCore, form: StepRequest) -> dict[str, bytes]:
+def compute_source_digests(core: CoalitionCore, request: StepRequest) -> dict[str, bytes]:
     """The digest of each output's source, by whole asset id. Records before the fourth edition cannot name any."""
-    if form.sources is None or core.holdings.edition < Edition.FOURTH:
+    if request.sources is None or core.record_set.edition < Edition.FOURTH:
         return {}
-    digests = form.sources.compute_digests(output.asset for output in form.outputs)
+    digests = request.sources.compute_digests(output.asset for output in request.outputs)
     return {resolve_asset_id(core, name): digest for name, digest in digests.items()}
 
 
-def _build_partition_groups(core: CoalitionCore, form: StepRequest, realm: str) -> tuple[PartitionGroup, ...]:
+def _build_partition_groups(
+    core: CoalitionCore, request: StepRequest, realm: str
+) -> tuple[PartitionGroup, ...]:
     """One class per output asset with equal declarations; its items are the partitions."""
-    inputs = _require_input_versions(core, form, realm)
-    origins, all_inputs = (
-        _resolve_output_dependencies(core, form, inputs),
+    inputs = _require_input_versions(core, request, realm)
+    dependencies, all_inputs = (
+        _resolve_output_dependencies(core, request, inputs),
         _OutputDependencies(inputs, frozenset()),
     )
     crossings: Mapping[str, tuple[Crossing, ...]] = (
-        form.crossings if isinstance(form, CoalitionStepRequest) else {}
+        request.crossings if isinstance(request, CoalitionStepRequest) else {}
     )
-    sources = compute_source_digests(core, form)
+    sources = compute_source_digests(core, request)
     groups: dict[_PartitionGroupKey, list[str]] = {}
-    for alike in _group_equivalent_outputs(form.outputs):
-        output = alike[0]
+    for equivalent in _group_equivalent_outputs(request.outputs):
+        output = equivalent[0]
         asset = resolve_asset_id(core, output.asset)
-        slot = (
+        group_key = (
             asset,
             _get_declared_columns(core, output),
             output.media_type,
@@ -375,31 +387,34 @@ def _build_partition_groups(core: CoalitionCore, form: StepRequest, realm: str) 
             output.external_effect,
             get_column_allowlist(core, asset, output.sign) is not None,
         )
-        groups.setdefault(slot, []).extend(output.partition for output in alike)
+        groups.setdefault(group_key, []).extend(output.partition for output in equivalent)
     items = {
-        slot: _build_partition_items(core, slot[0], partitions, realm) for slot, partitions in groups.items()
+        group_key: _build_partition_items(core, group_key[0], partitions, realm)
+        for group_key, partitions in groups.items()
     }
     try:
-        slots = _sort_groups_topologically(sorted(groups), origins)
-        classes: list[PartitionGroup] = []
-        for slot in slots:
-            asset, columns, media_type, reversible, external_effect, listed = slot
-            origin = origins.get(asset, all_inputs)
+        group_keys = _sort_groups_topologically(sorted(groups), dependencies)
+        partition_groups: list[PartitionGroup] = []
+        for group_key in group_keys:
+            asset, columns, media_type, reversible, external_effect, listed = group_key
+            output_dependencies = dependencies.get(asset, all_inputs)
             group = PartitionGroup(
                 asset=asset,
-                items=items[slot],
+                items=items[group_key],
                 columns=columns,
-                inputs=origin.inputs,
+                inputs=output_dependencies.inputs,
                 media_type=media_type,
                 reversible=reversible,
                 external_effect=external_effect,
                 crossings=crossings.get(asset, ()),
                 source=sources.get(asset),
                 listed=listed,
-                parents=tuple(i for i, other in enumerate(slots) if other[0] in origin.parents),
+                parents=tuple(
+                    i for i, other in enumerate(group_keys) if other[0] in output_dependencies.parents
+                ),
             )
-            classes.append(group)
-        return tuple(classes)
+            partition_groups.append(group)
+        return tuple(partition_groups)
     except ValueError as exc:
         raise RequestRefusedError("intent_unwritable", describe_validation_error(exc), 422) from exc
 
@@ -413,42 +428,49 @@ class _OutputDependencies:
 
 
 def _resolve_output_dependencies(
-    core: CoalitionCore, form: StepRequest, inputs: Iterable[bytes]
+    core: CoalitionCore, request: StepRequest, inputs: Iterable[bytes]
 ) -> dict[str, _OutputDependencies]:
     """The origins of each asset for which the step names them. Other assets are made from all inputs of the step.
 
     Records of the first edition cannot name them.
     """
-    naming = [output for output, *_ in _group_equivalent_outputs(form.outputs) if output.reads is not None]
-    if not naming or core.holdings.edition is Edition.FIRST:
+    outputs_with_reads = [
+        output for output, *_ in _group_equivalent_outputs(request.outputs) if output.reads is not None
+    ]
+    if not outputs_with_reads or core.record_set.edition is Edition.FIRST:
         return {}
-    outputs = set(resolve_output_asset_ids(core, form).values())
+    outputs = set(resolve_output_asset_ids(core, request).values())
     versions: dict[str, list[bytes]] = {}
     for version in inputs:
-        record = core.holdings.get(version, MaterializationRecord)
+        record = core.record_set.get(version, MaterializationRecord)
         versions.setdefault(record.body.asset if record is not None else "", []).append(version)
-    origins: dict[str, _OutputDependencies] = {}
-    for output in naming:
+    dependencies: dict[str, _OutputDependencies] = {}
+    for output in outputs_with_reads:
         asset = resolve_asset_id(core, output.asset)
         read = {resolve_asset_id(core, name) for name in output.reads or ()}
-        if asset not in origins:
+        if asset not in dependencies:
             sources = sorted(version for name in read for version in versions.get(name, ()))
-            origins[asset] = _OutputDependencies(tuple(sources), frozenset(read & outputs - {asset}))
-    return origins
+            dependencies[asset] = _OutputDependencies(tuple(sources), frozenset(read & outputs - {asset}))
+    return dependencies
 
 
 def _sort_groups_topologically(
-    slots: list[_PartitionGroupKey], origins: Mapping[str, _OutputDependencies]
+    group_keys: list[_PartitionGroupKey], dependencies: Mapping[str, _OutputDependencies]
 ) -> list[_PartitionGroupKey]:
     """Order the classes of an intent. Raises `ValueError` if assets are made from each other."""
-    if not origins:
-        return slots
-    above = {slot[0]: origins[slot[0]].parents if slot[0] in origins else () for slot in slots}
+    if not dependencies:
+        return group_keys
+    parents_by_asset = {
+        group_key[0]: dependencies[group_key[0]].parents if group_key[0] in dependencies else ()
+        for group_key in group_keys
+    }
     try:
-        order = {asset: place for place, asset in enumerate(TopologicalSorter(above).static_order())}
+        order = {
+            asset: index for index, asset in enumerate(TopologicalSorter(parents_by_asset).static_order())
+        }
     except CycleError as exc:
         raise ValueError(f"these assets have a circular dependency: {', '.join(exc.args[1])}") from exc
-    return sorted(slots, key=lambda slot: order[slot[0]])
+    return sorted(group_keys, key=lambda group_key: order[group_key[0]])
 
 
 def _get_declared_columns(core: CoalitionCore, output: OutputSpec) -> tuple[str, ...]:
@@ -461,7 +483,7 @@ def _get_declared_columns(core: CoalitionCore, output: OutputSpec) -> tuple[str,
         return listed
     if output.columns is not None:
         return tuple(map(escape_column_name, output.columns))
-    governance = core.holdings.get_governance()
+    governance = core.record_set.get_governance()
     return (
         get_policy_columns(governance, resolve_asset_id(core, output.asset)) if governance is not None else ()
     )
@@ -474,12 +496,12 @@ def _validate_partition_keys(asset: str, partitions: list[str]) -> None:
         if len(partitions) > 1:
             for partition in partitions:
                 _validate_partition_keys(asset, [partition])
-        bound = (
+        constraint = (
             "A partition key must be at most 255 characters, with no line breaks or other invisible"
             " characters."
         )
         raise RequestRefusedError(
-            "form_invalid", f"Invalid partition {partitions[0][:80]!r} for {asset}. {bound}", 422
+            "form_invalid", f"Invalid partition {partitions[0][:80]!r} for {asset}. {constraint}", 422
         ) from exc
 
 
@@ -490,66 +512,75 @@ def _build_partition_items(
     # Numbers go on after a rollback, and over all realms and coalitions: each generation has one version for ever.
     # A copy of a store does not know what the original has made since. It goes on from the second in which it was
     # copied, because no partition gets a new version every second for all of its life.
-    copied = max(other.store.copied_at for other in core.coalitions)
+    store_copied_at = max(other.store.copied_at for other in core.coalitions)
     latest = get_highest_generations(core.coalitions, asset, partitions)
-    before = get_previous_versions(core, asset, partitions, realm)
+    previous_versions = get_previous_versions(core, asset, partitions, realm)
     return tuple(
-        OutputPartition(generation=max(latest[name], copied) + 1, partition=name, previous=before.get(name))
+        OutputPartition(
+            generation=max(latest[name], store_copied_at) + 1,
+            partition=name,
+            previous=previous_versions.get(name),
+        )
         for name in sorted(partitions)
     )
 
 
-def _require_input_versions(core: CoalitionCore, form: StepRequest, realm: str) -> tuple[bytes, ...]:
+def _require_input_versions(core: CoalitionCore, request: StepRequest, realm: str) -> tuple[bytes, ...]:
     """The newest promoted actuation of every governed input that a realm can see."""
-    kept = collect_output_columns(core, form.outputs)
+    output_columns = collect_output_columns(core, request.outputs)
     newest, missing = resolve_input_versions(
-        core, ((slot.asset, slot.partition) for slot in form.inputs), realm, kept
+        core, ((slot.asset, slot.partition) for slot in request.inputs), realm, output_columns
     )
     if missing:
         asset, partition = missing[0]
-        require_input_meets_current_policy(core, asset, partition, realm, kept)
+        require_input_meets_current_policy(core, asset, partition, realm, output_columns)
         slot = f"partition {partition!r} of {asset}" if partition else asset
         others = sorted({name for name, _ in missing} - {asset})
-        also = f" or for {format_truncated_list(others)}" if others else ""
+        others_text = f" or for {format_truncated_list(others)}" if others else ""
         raise RequestRefusedError(
             "input_without_lineage",
-            f"This node has no materialization record for {slot}{also}.",
+            f"This node has no materialization record for {slot}{others_text}.",
             409,
             format_missing_input_hint(core, asset, realm, partition, others),
         )
-    return tuple(sorted(_get_second_intent_inputs(core, form.follows, newest) if form.follows else newest))
+    return tuple(
+        sorted(_get_second_intent_inputs(core, request.follows, newest) if request.follows else newest)
+    )
 
 
 def _get_second_intent_inputs(core: CoalitionCore, follows: str, newest: set[bytes]) -> set[bytes]:
     """The versions that a step has read under an earlier intent, and those of the newest that it has made under it."""
-    first = core.holdings.get(
+    first = core.record_set.get(
         dict(list_linked_intents(core, parse_hex_id(follows, "follows"))).get(core), Intent
     )
     if first is None:
         return newest
     written = (
         version.id
-        for version in core.holdings.get_all(newest, MaterializationRecord)
+        for version in core.record_set.get_all(newest, MaterializationRecord)
         if version.body.intent == first.id
     )
     return {*first.body.collect_input_ids(), *written}
 
 
-def build_draft_evaluation_context(core: CoalitionCore, drafted: IntentDraft) -> EvaluationContext:
+def build_draft_evaluation_context(core: CoalitionCore, intent_draft: IntentDraft) -> EvaluationContext:
     """The case of an ask that is never sent, from the records that this node holds and the vouchers that it expects."""
-    holdings, governance = core.holdings, require_governance(core)
+    record_set, governance = core.record_set, require_governance(core)
     try:
-        intent = verify_record(drafted.intent, holdings.directory).as_type(Intent)
-        offered = [holdings.get(r.id) or verify_record(r, holdings.directory) for r in drafted.offered]
+        intent = verify_record(intent_draft.intent, record_set.directory).as_type(Intent)
+        attached_records = [
+            record_set.get(r.id) or verify_record(r, record_set.directory)
+            for r in intent_draft.attached_records
+        ]
     except (VerificationError, DecodeError) as exc:
         raise RequestRefusedError("intent_unwritable", describe_validation_error(exc), 422) from exc
     t = core.clock.now()
-    relied = gather_supporting_records(intent, holdings, t, offered)
-    body = relied.build_vote_request(intent.id, governance.epoch, t)
-    ask = core.identity.author.create_verified_record(
-        holdings.directory, body, at=t, subject=(intent.id,), realm=intent.header.realm
+    dependency_records = gather_supporting_records(intent, record_set, t, attached_records)
+    body = dependency_records.build_vote_request(intent.id, governance.epoch, t)
+    vote_request = core.identity.signing_identity.create_verified_record(
+        record_set.directory, body, at=t, subject=(intent.id,), realm=intent.header.realm
     )
     return replace(
-        build_evaluation_context(governance, holdings, intent, ask, relied.to_dict()),
-        foreseen=drafted.vouchable,
+        build_evaluation_context(governance, record_set, intent, vote_request, dependency_records.to_dict()),
+        expected_voucher_entries=intent_draft.vouchable,
     )

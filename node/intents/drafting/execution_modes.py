@@ -26,7 +26,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.intent_state import decode_intent_state
 from comity.node.derived_state.cause_display import select_causes_to_display
 from comity.node.derived_state.evidence import build_dry_run_assumptions
-from comity.node.derived_state.step_responses import PERMITTED
+from comity.node.derived_state.step_responses import PERMITTED_OUTCOMES
 from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, get_coalition_defaults
 from comity.node.intents.drafting.drafts import (
     CoalitionStepRequest,
@@ -47,8 +47,8 @@ from comity.protocol.decision_inputs.execution_modes import (
 
 ExecutionModeTrials: TypeAlias = tuple[ExecutionModePrediction, ...]
 
-_STAGED: Final[tuple[ExecutionMode, ...]] = ("staged",)
-_RISING: Final = ("refuse", "defer", "confirm", "restrict", "execute")
+_STAGED_ONLY: Final[tuple[ExecutionMode, ...]] = ("staged",)
+_OUTCOME_ORDER: Final = ("refuse", "defer", "confirm", "restrict", "execute")
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,11 +60,11 @@ class ChosenDraft:
 
     draft: IntentDraft
     way: ExecutionMode
-    tried: ExecutionModeTrials = ()
+    trials: ExecutionModeTrials = ()
 
 
 def draft_in_lowest_impact_mode(
-    core: CoalitionCore, form: StepRequest, defaults: StepDefaults, tier: int = 0
+    core: CoalitionCore, request: StepRequest, defaults: StepDefaults, tier: int = 0
 ) -> ChosenDraft:
     """Write the intent of a step in the least harmful way that serves it.
 
@@ -81,74 +81,90 @@ def draft_in_lowest_impact_mode(
     Raises:
         Refused: as `draft`.
     """
-    if isinstance(form, CoalitionStepRequest) and form.way is not None:
-        return ChosenDraft(draft_intent(core, form, defaults, form.way), form.way)
-    ways = list_allowed_execution_modes(core, form, defaults)
-    if ways == _STAGED:
-        return ChosenDraft(draft_intent(core, form, defaults), "staged")
-    drafts, lacking = _draft_in_each_mode(core, form, defaults, ways)
-    for way, drafted in drafts.items():
-        for row in core.store.list_intents(dedup=drafted.dedup):
-            if row.run == get_original_run_id(form) and row.step == form.step:
-                return ChosenDraft(drafted, way, tuple(decode_intent_state(row.state).ways))
-    granted = build_dry_run_assumptions(core, form.context, tier)
+    if isinstance(request, CoalitionStepRequest) and request.way is not None:
+        return ChosenDraft(draft_intent(core, request, defaults, request.way), request.way)
+    execution_modes = list_allowed_execution_modes(core, request, defaults)
+    if execution_modes == _STAGED_ONLY:
+        return ChosenDraft(draft_intent(core, request, defaults), "staged")
+    drafts, missing_input_trials = _draft_in_each_mode(core, request, defaults, execution_modes)
+    for execution_mode, intent_draft in drafts.items():
+        for row in core.store.list_intents(dedup=intent_draft.dedup):
+            if row.run == get_original_run_id(request) and row.step == request.step:
+                return ChosenDraft(intent_draft, execution_mode, tuple(decode_intent_state(row.state).ways))
+    assumptions = build_dry_run_assumptions(core, request.context, tier)
     outcomes: dict[ExecutionMode, ExecutionModePrediction] = {
-        way: lacking[way] if way in lacking else _predict_mode_outcome(core, way, drafts[way], granted)
-        for way in ways
+        execution_mode: missing_input_trials[execution_mode]
+        if execution_mode in missing_input_trials
+        else _predict_mode_outcome(core, execution_mode, drafts[execution_mode], assumptions)
+        for execution_mode in execution_modes
     }
     chosen = _choose_execution_mode(tuple(drafts), outcomes)
-    tried = tuple(replace(trial, chosen=way == chosen) for way, trial in outcomes.items())
-    return ChosenDraft(drafts[chosen], chosen, tried)
+    trials = tuple(
+        replace(trial, chosen=execution_mode == chosen) for execution_mode, trial in outcomes.items()
+    )
+    return ChosenDraft(drafts[chosen], chosen, trials)
 
 
 def choose_common_execution_mode(
-    shares: Mapping[CoalitionCore, StepRequest], defaults: StepDefaults
+    requests: Mapping[CoalitionCore, StepRequest], defaults: StepDefaults
 ) -> ExecutionMode:
-    """The one way in which a step works that several coalitions decide on, chosen as in `draft_least_harmful`.
+    """The one way in which a step works that several coalitions decide on, chosen as in `draft_in_lowest_impact_mode`.
 
     Raises:
         Refused: `way_not_possible`, or as `draft`.
     """
-    named = [
-        list_allowed_execution_modes(c, form, defaults)
-        for c, form in shares.items()
-        if _list_modes_by_policy(c, form, defaults)
+    mode_sets = [
+        list_allowed_execution_modes(c, request, defaults)
+        for c, request in requests.items()
+        if _list_modes_by_policy(c, request, defaults)
     ]
-    ways = (
-        tuple[ExecutionMode, ...](w for w in named[0] if all(w in served for served in named))
-        if named
-        else _STAGED
+    execution_modes = (
+        tuple[ExecutionMode, ...](
+            w for w in mode_sets[0] if all(w in allowed_modes for allowed_modes in mode_sets)
+        )
+        if mode_sets
+        else _STAGED_ONLY
     )
-    if not ways:
-        names = " and ".join(core.name for core in shares)
+    if not execution_modes:
+        names = " and ".join(core.name for core in requests)
         raise RequestRefusedError(
             "way_not_possible",
             f"The policies of {names} have no execution mode in common for this purpose.",
             409,
         )
-    if len(ways) == 1:
-        return ways[0]
-    (first, form), *_ = shares.items()
-    for row in first.store.list_intents(run=get_original_run_id(form), step=form.step, limit=1):
-        asked = first.holdings.get(row.intent, Intent)
-        if asked is not None and get_execution_mode(asked.header.realm) in ways:
-            return get_execution_mode(asked.header.realm)
+    if len(execution_modes) == 1:
+        return execution_modes[0]
+    (first, request), *_ = requests.items()
+    for row in first.store.list_intents(run=get_original_run_id(request), step=request.step, limit=1):
+        intent = first.record_set.get(row.intent, Intent)
+        if intent is not None and get_execution_mode(intent.header.realm) in execution_modes:
+            return get_execution_mode(intent.header.realm)
     outcomes: dict[ExecutionMode, ExecutionModePrediction] = {
-        way: ExecutionModePrediction(way, "execute") for way in ways
+        execution_mode: ExecutionModePrediction(execution_mode, "execute")
+        for execution_mode in execution_modes
     }
-    for core, share in shares.items():
-        drafts, lacking = _draft_in_each_mode(core, share, get_coalition_defaults(core, defaults), ways)
-        granted = build_dry_run_assumptions(core, share.context)
-        for way in ways:
-            foresight = (
-                lacking[way] if way in lacking else _predict_mode_outcome(core, way, drafts[way], granted)
+    for core, coalition_request in requests.items():
+        drafts, missing_input_trials = _draft_in_each_mode(
+            core, coalition_request, get_coalition_defaults(core, defaults), execution_modes
+        )
+        assumptions = build_dry_run_assumptions(core, coalition_request.context)
+        for execution_mode in execution_modes:
+            prediction = (
+                missing_input_trials[execution_mode]
+                if execution_mode in missing_input_trials
+                else _predict_mode_outcome(core, execution_mode, drafts[execution_mode], assumptions)
             )
-            outcomes[way] = min(outcomes[way], foresight, key=lambda trial: _RISING.index(trial.outcome))
-    return _choose_execution_mode(ways, outcomes)
+            outcomes[execution_mode] = min(
+                outcomes[execution_mode], prediction, key=lambda trial: _OUTCOME_ORDER.index(trial.outcome)
+            )
+    return _choose_execution_mode(execution_modes, outcomes)
 
 
 def _draft_in_each_mode(
-    core: CoalitionCore, form: StepRequest, defaults: StepDefaults, ways: Sequence[ExecutionMode]
+    core: CoalitionCore,
+    request: StepRequest,
+    defaults: StepDefaults,
+    execution_modes: Sequence[ExecutionMode],
 ) -> tuple[dict[ExecutionMode, IntentDraft], dict[ExecutionMode, ExecutionModePrediction]]:
     """The draft of each way, and the ways that have no draft because an input is missing there.
 
@@ -158,24 +174,24 @@ def _draft_in_each_mode(
         Refused: as `draft`; also if an input is missing in every way.
     """
     drafts: dict[ExecutionMode, IntentDraft] = {}
-    lacking: dict[ExecutionMode, ExecutionModePrediction] = {}
-    for way in ways:
+    missing_input_trials: dict[ExecutionMode, ExecutionModePrediction] = {}
+    for execution_mode in execution_modes:
         try:
-            drafts[way] = draft_intent(core, form, defaults, way)
+            drafts[execution_mode] = draft_intent(core, request, defaults, execution_mode)
         except RequestRefusedError as exc:
-            if exc.code != "input_without_lineage" or (way == ways[-1] and not drafts):
+            if exc.code != "input_without_lineage" or (execution_mode == execution_modes[-1] and not drafts):
                 raise
-            lacking[way] = ExecutionModePrediction(
-                way, "defer", causes=[CodedReason(exc.code, message=format_clause(exc.message))]
+            missing_input_trials[execution_mode] = ExecutionModePrediction(
+                execution_mode, "defer", causes=[CodedReason(exc.code, message=format_clause(exc.message))]
             )
-    return drafts, lacking
+    return drafts, missing_input_trials
 
 
 def _list_modes_by_policy(
-    core: CoalitionCore, form: StepRequest, defaults: StepDefaults
+    core: CoalitionCore, request: StepRequest, defaults: StepDefaults
 ) -> list[frozenset[str]]:
     """The ways for the purpose of a step, by each policy that names some."""
-    purpose = resolve_purpose(core, form.purpose or defaults.purpose)
+    purpose = resolve_purpose(core, request.purpose or defaults.purpose)
     return [
         frozenset(entry.ways)
         for bundle in core.policies
@@ -185,72 +201,82 @@ def _list_modes_by_policy(
 
 
 def list_allowed_execution_modes(
-    core: CoalitionCore, form: StepRequest, defaults: StepDefaults
+    core: CoalitionCore, request: StepRequest, defaults: StepDefaults
 ) -> tuple[ExecutionMode, ...]:
     """The ways that the purpose admits and that the step can do, the least harmful first.
 
     If several policies name ways for a purpose, only the ways that all of them name are admitted.
     """
-    purpose, named = (
-        resolve_purpose(core, form.purpose or defaults.purpose),
-        _list_modes_by_policy(core, form, defaults),
+    purpose, mode_sets = (
+        resolve_purpose(core, request.purpose or defaults.purpose),
+        _list_modes_by_policy(core, request, defaults),
     )
-    if not named:
-        return _STAGED
-    serving = {way for way in named[0] if all(way in allowed for allowed in named)}
+    if not mode_sets:
+        return _STAGED_ONLY
+    common_modes = {
+        execution_mode
+        for execution_mode in mode_sets[0]
+        if all(execution_mode in allowed for allowed in mode_sets)
+    }
     # A step with an external effect has it in every way: a dry run would send the message, too.
-    able = all(output.isolates and not output.external_effect for output in form.outputs)
-    unfit = () if all(output.samples for output in form.outputs) else ("sampled",)
-    ways = sort_modes_by_impact(way for way in serving.difference(unfit) if able or way == "staged")
-    if not ways:
-        served = ", ".join(sorted(serving)) or "none, because the policies have no mode in common"
+    can_isolate = all(output.isolates and not output.external_effect for output in request.outputs)
+    unsupported = () if all(output.samples for output in request.outputs) else ("sampled",)
+    execution_modes = sort_modes_by_impact(
+        execution_mode
+        for execution_mode in common_modes.difference(unsupported)
+        if can_isolate or execution_mode == "staged"
+    )
+    if not execution_modes:
+        allowed_modes = ", ".join(sorted(common_modes)) or "none, because the policies have no mode in common"
         raise RequestRefusedError(
             "way_not_possible",
             f"This step does not support any execution mode allowed for the purpose {purpose}. Allowed"
-            f" modes: {served}.",
+            f" modes: {allowed_modes}.",
             409,
             "Use a purpose that allows `staged` (the normal execution mode), or give the outputs an IO"
             " manager that can isolate results. A step with an external effect supports only `staged`, and"
             " only table outputs can be sampled.",
         )
-    return ways
+    return execution_modes
 
 
 def _choose_execution_mode(
-    ways: tuple[ExecutionMode, ...], outcomes: dict[ExecutionMode, ExecutionModePrediction]
+    execution_modes: tuple[ExecutionMode, ...], outcomes: dict[ExecutionMode, ExecutionModePrediction]
 ) -> ExecutionMode:
-    for way in ways:
-        if outcomes[way].outcome in PERMITTED:
-            return way
-    for way in ways:
-        if outcomes[way].outcome == "confirm":
-            return way
-    return ways[-1]
+    for execution_mode in execution_modes:
+        if outcomes[execution_mode].outcome in PERMITTED_OUTCOMES:
+            return execution_mode
+    for execution_mode in execution_modes:
+        if outcomes[execution_mode].outcome == "confirm":
+            return execution_mode
+    return execution_modes[-1]
 
 
 def _predict_mode_outcome(
-    core: CoalitionCore, way: ExecutionMode, drafted: IntentDraft, granted: AssumedNeeds
+    core: CoalitionCore, execution_mode: ExecutionMode, intent_draft: IntentDraft, assumptions: AssumedNeeds
 ) -> ExecutionModePrediction:
     """Predict this node's own vote on one way. If the way lacks only a person's word, the outcome is `confirm`."""
-    judgement = evaluate_vote_request(replace(build_draft_evaluation_context(core, drafted), granted=granted))
-    if isinstance(judgement, EvaluationFault):
+    evaluation = evaluate_vote_request(
+        replace(build_draft_evaluation_context(core, intent_draft), assumed_needs=assumptions)
+    )
+    if isinstance(evaluation, EvaluationFault):
         return ExecutionModePrediction(
-            way, "defer", causes=[CodedReason(judgement.code, message=judgement.detail)]
+            execution_mode, "defer", causes=[CodedReason(evaluation.code, message=evaluation.detail)]
         )
-    outcomes = [judged.outcome for judged in judgement.classes]
+    outcomes = [group_evaluation.outcome for group_evaluation in evaluation.classes]
     needs = merge_reasons(*(outcome.needs for outcome in outcomes))
-    verdict: PredictedOutcome = compute_step_outcome(judgement)
+    verdict: PredictedOutcome = compute_step_outcome(evaluation)
     causes = select_causes_to_display(core, merge_reasons(*(outcome.causes for outcome in outcomes)), verdict)
     if verdict == "defer" and needs and all(need.code in ("approval", "code_review") for need in needs):
         verdict = "confirm"
     return ExecutionModePrediction(
-        way, verdict, causes=causes, needs=[convert_need_to_reason(need) for need in needs]
+        execution_mode, verdict, causes=causes, needs=[convert_need_to_reason(need) for need in needs]
     )
 
 
-def compute_step_outcome(judgement: Evaluation) -> Literal["execute", "restrict", "defer", "refuse"]:
+def compute_step_outcome(evaluation: Evaluation) -> Literal["execute", "restrict", "defer", "refuse"]:
     """The outcome for the whole step. It is `restrict` if only a part of the outputs may be made."""
-    modes = [judged.outcome.mode for judged in judgement.classes]
+    modes = [group_evaluation.outcome.mode for group_evaluation in evaluation.classes]
     if all(mode is OutcomeKind.EXECUTE for mode in modes):
         return "execute"
     if any(mode.rank >= OutcomeKind.RESTRICT.rank for mode in modes):

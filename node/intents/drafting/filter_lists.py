@@ -32,22 +32,22 @@ from comity.protocol.bodies.governance import Policy
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.extracts import get_extract_source
-from comity.protocol.decision_inputs.value_obligations import LISTS, PERIOD
+from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS, PERIOD
 from comity.protocol.limits import BODY_BYTES_MAX
 from comity.protocol.pooling.records import is_site_response_asset
 from comity.protocol.serialization.encoding import decode, encode
 
 
-def add_filter_list_inputs(core: CoalitionCore, form: StepRequest) -> StepRequest:
+def add_filter_list_inputs(core: CoalitionCore, request: StepRequest) -> StepRequest:
     """A step that also reads the lists of its outputs. So it waits for a list, and its record names the version."""
-    names = _find_filter_lists_by_output(core, form)
+    names = _find_filter_lists_by_output(core, request)
     if not names:
-        return form
+        return request
     # An answer is made from the rows that the lists of its extract have left.
     names |= {
         asset: sorted(set[str]().union(*names.values())) for asset in names if is_site_response_asset(asset)
     }
-    known = names.keys() | {resolve_asset_id(core, entry.asset) for entry in form.inputs}
+    known = names.keys() | {resolve_asset_id(core, entry.asset) for entry in request.inputs}
     new = sorted(
         {name for lists in names.values() for name in lists if resolve_asset_id(core, name) not in known}
     )
@@ -57,24 +57,28 @@ def add_filter_list_inputs(core: CoalitionCore, form: StepRequest) -> StepReques
         else replace(
             output, reads=list(dict.fromkeys([*output.reads, *names[resolve_asset_id(core, output.asset)]]))
         )
-        for output in form.outputs
+        for output in request.outputs
     ]
-    return replace(form, inputs=[*form.inputs, *map(InputSpec, new)], outputs=outputs)
+    return replace(request, inputs=[*request.inputs, *map(InputSpec, new)], outputs=outputs)
 
 
-def _find_filter_lists_by_output(core: CoalitionCore, form: StepRequest) -> dict[str, list[str]]:
+def _find_filter_lists_by_output(core: CoalitionCore, request: StepRequest) -> dict[str, list[str]]:
     """The lists that rules can apply to each output of a step. Empty if no policy has such rules."""
     policies = (
-        policy for holder in core.coalitions.list_cores_with_replacement(core) for policy in holder.policies
+        policy
+        for coalition_core in core.coalitions.list_cores_with_replacement(core)
+        for policy in coalition_core.policies
     )
     bundles = [bundle for bundle in policies if "_listed" in bundle.policy.rules]
-    assets = resolve_output_asset_ids(core, form).values() if bundles else ()
+    assets = resolve_output_asset_ids(core, request).values() if bundles else ()
     return {asset: _find_asset_filter_lists(bundles, asset) for asset in assets}
 
 
 def _find_asset_filter_lists(bundles: Iterable[CompiledPolicy], asset: str) -> list[str]:
-    terms = (term for bundle in bundles for term in find_filter_list_obligations(bundle, asset))
-    return sorted({str(term.parameters["list"]) for term in terms})
+    obligations = (
+        obligation for bundle in bundles for obligation in find_filter_list_obligations(bundle, asset)
+    )
+    return sorted({str(obligation.parameters["list"]) for obligation in obligations})
 
 
 def find_filter_list_obligations(bundle: CompiledPolicy, asset: str) -> list[Obligation]:
@@ -84,9 +88,9 @@ def find_filter_list_obligations(bundle: CompiledPolicy, asset: str) -> list[Obl
         _index_list_rules_by_pattern(encode(bundle.policy)).get(rule.pattern, []) if rule is not None else []
     )
     return [
-        term
-        for term, written in demands
-        if is_satisfiable_for_assets((asset, get_extract_source(asset) or asset), written.policy)
+        obligation
+        for obligation, parsed_rule in demands
+        if is_satisfiable_for_assets((asset, get_extract_source(asset) or asset), parsed_rule.policy)
     ]
 
 
@@ -96,21 +100,21 @@ def _index_list_rules_by_pattern(encoded: bytes) -> dict[str, list[tuple[Obligat
     policy, lists = decode(encoded, Policy, BODY_BYTES_MAX), dict[str, list[tuple[Obligation, ParsedRule]]]()
     for demand in list_rule_obligations(policy.rules, PolicyNames.from_policy(policy, None)):
         name = demand.obligation.parameters.get("list")
-        if demand.obligation.code in LISTS and demand.entry is not None and isinstance(name, str):
-            lists.setdefault(demand.entry[1].pattern, []).append((demand.obligation, demand.written))
+        if demand.obligation.code in LIST_FILTERS and demand.entry is not None and isinstance(name, str):
+            lists.setdefault(demand.entry[1].pattern, []).append((demand.obligation, demand.parsed_rule))
     return lists
 
 
 def find_filter_list_version(core: CoalitionCore, intent: bytes, name: str) -> CoalitionVersion | None:
     """The version of a list that a step reads, in any of its coalitions; None if there is not exactly one."""
     asset, by_partition = resolve_asset_id(core, name), dict[str, CoalitionVersion]()
-    for holder, intent_id in list_linked_intents(core, intent):
-        asked = holder.holdings.get(intent_id, Intent)
-        for version in holder.holdings.get_all(
-            asked.body.collect_input_ids() if asked is not None else (), MaterializationRecord
+    for coalition_core, intent_id in list_linked_intents(core, intent):
+        intent_record = coalition_core.record_set.get(intent_id, Intent)
+        for version in coalition_core.record_set.get_all(
+            intent_record.body.collect_input_ids() if intent_record is not None else (), MaterializationRecord
         ):
             if version.body.asset == asset:
-                by_partition[version.body.partition] = holder, version
+                by_partition[version.body.partition] = coalition_core, version
     return by_partition.get("") if len(by_partition) == 1 else None
 
 
@@ -120,7 +124,7 @@ def require_withdrawal_period_support(core: CoalitionCore) -> None:
     Raises:
         Refused: `crossing_not_possible`.
     """
-    if core.holdings.edition < Edition.FOURTH:
+    if core.record_set.edition < Edition.FOURTH:
         text = (
             f"A rule with `{PERIOD}` applies to this data, but {core.name} does not support withdrawal"
             " periods yet."
@@ -129,7 +133,7 @@ def require_withdrawal_period_support(core: CoalitionCore) -> None:
 
 
 def require_step_filter_lists_current(
-    core: CoalitionCore, form: StepRequest, obligations: Iterable[Obligation | CodedReason]
+    core: CoalitionCore, request: StepRequest, obligations: Iterable[Obligation | CodedReason]
 ) -> None:
     """Refuse a step if a list waits that its obligations name, or that was applied to its inputs.
 
@@ -137,29 +141,29 @@ def require_step_filter_lists_current(
         obligations: those that its permit would have. They are only read if a list may wait.
 
     Raises:
-        Refused: as `require_lists`.
+        Refused: as `require_current_filter_lists`.
     """
     names, is_restored = (
-        _find_filter_lists_by_output(core, form),
-        core.restored.find_unconfirmed_restore() is not None,
+        _find_filter_lists_by_output(core, request),
+        core.restore_state.find_unconfirmed_restore() is not None,
     )
-    if not form.outputs or not (is_restored or any(names.values())):
+    if not request.outputs or not (is_restored or any(names.values())):
         return
-    realm = predict_environment(core, form.credential, form.ticket)
+    realm = predict_environment(core, request.credential, request.ticket)
     if not is_restored:
         if find_lists_affected_by_audit_mode(
             core, (name for lists in names.values() for name in lists), realm
         ):
             require_current_filter_lists(core, get_filter_list_ids(core, obligations) - names.keys(), realm)
         return
-    slots = ((resolve_asset_id(core, version.asset), version.partition) for version in form.inputs)
+    slots = ((resolve_asset_id(core, version.asset), version.partition) for version in request.inputs)
     versions = (find_latest_input_version(core.coalitions, *slot, realm) for slot in slots)
     applied = collect_applied_restrictions(
-        core, (twin for version in versions if version for twin in version.records.values())
+        core, (record for version in versions if version for record in version.records.values())
     )
     lists, outputs = (
         get_filter_list_ids(core, (*applied, *obligations)),
-        set(resolve_output_asset_ids(core, form).values()),
+        set(resolve_output_asset_ids(core, request).values()),
     )
     # The step that makes a list again may read a table to which the list was applied.
     require_current_filter_lists(core, lists - outputs if len(outputs) == 1 else lists, realm)

@@ -27,35 +27,35 @@ def format_missing_input_hint(
     core: CoalitionCore, asset: str, realm: str, partition: str = "", others: Iterable[str] = ()
 ) -> str:
     """Say what to do about inputs that are not known here. The message before this hint names them."""
-    observed = format_audit_mode_hint(core, asset)
-    if observed:
-        return observed
+    audit_hint = format_audit_mode_hint(core, asset)
+    if audit_hint:
+        return audit_hint
     known = [head.partition for head in list_effective_heads(core, asset, realm=realm)]
     if known:
-        listed = format_truncated_list([repr(key) for key in known])
-        first = " Materialize the missing partition in a governed step first." if partition else ""
-        return f"The known partitions are {listed}.{first}"
+        partition_list = format_truncated_list([repr(key) for key in known])
+        advice = " Materialize the missing partition in a governed step first." if partition else ""
+        return f"The known partitions are {partition_list}.{advice}"
     if has_preview_version(core, asset):
         return (
             "The asset was materialized only in a preview, which other environments cannot read."
             " Materialize it in production."
         )
-    if core.holdings.epoch.find_asset_writer(asset) is None:
+    if core.record_set.epoch.find_asset_writer(asset) is None:
         return (
             "The member that writes this asset has left the coalition. Readmit that member, or use"
             " different inputs."
         )
-    if core.holdings.epoch.find_asset_writer(asset) != core.identity.member:
+    if core.record_set.epoch.find_asset_writer(asset) != core.identity.member:
         return (
             "Ask the member that writes this asset to start its node or to materialize the asset in a"
             " governed step."
         )
-    own = [
+    own_assets = [
         name
         for name in (asset, *others)
-        if core.holdings.epoch.find_asset_writer(name) == core.identity.member
+        if core.record_set.epoch.find_asset_writer(name) == core.identity.member
     ]
-    name = quote_for_shell(",".join(format_local_asset_name(core, name) for name in own))
+    name = quote_for_shell(",".join(format_local_asset_name(core, name) for name in own_assets))
     return (
         "Materialize the asset in a governed step first. In a Dagster project, you can instead adopt its"
         f" existing data with `comity adopt {name} --file FILE`."

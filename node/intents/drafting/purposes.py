@@ -14,21 +14,21 @@ from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.identifiers import Code
 
 
-def resolve_purpose(core: CoalitionCore, named: str) -> str:
+def resolve_purpose(core: CoalitionCore, requested: str) -> str:
     """The purpose that a step or its node names, or else the only one that policies name; empty if there is none."""
     known = _list_policy_purposes(core)
-    return named or (next(iter(known)) if len(known) == 1 else "")
+    return requested or (next(iter(known)) if len(known) == 1 else "")
 
 
-def resolve_common_purpose(cores: Sequence[CoalitionCore], named: str, default: str) -> tuple[str, bool]:
+def resolve_common_purpose(cores: Sequence[CoalitionCore], requested: str, default: str) -> tuple[str, bool]:
     """The one purpose of a step in all coalitions that decide on it, and whether a policy of one of them names it.
 
     The node's default is for its own work. It gives way to the only purpose of a coalition that does not know it.
     """
     known = [_list_policy_purposes(core) for core in cores]
-    only = (next(iter(names)) for names in known if len(names) == 1)
-    fits = default and all(default in names for names in known[:1] if names)
-    purpose = named or (default if fits else next(only, default))
+    sole_purposes = (next(iter(names)) for names in known if len(names) == 1)
+    is_default_usable = default and all(default in names for names in known[:1] if names)
+    purpose = requested or (default if is_default_usable else next(sole_purposes, default))
     return purpose, any(purpose in names for names in known)
 
 
@@ -67,16 +67,20 @@ def validate_purpose(
         )
         raise RequestRefusedError("form_invalid", message, 422) from exc
     known = sorted(_list_policy_purposes(core))
-    if core.holdings.edition is Edition.FIRST or not known or purpose in {*known, *credential.purposes}:
+    if core.record_set.edition is Edition.FIRST or not known or purpose in {*known, *credential.purposes}:
         return
     if is_known and core.is_sole_member:
         return
-    of = f" of {core.name}" if core.coalitions.has_multiple else ""
-    near = difflib.get_close_matches(purpose, known, n=1)
+    coalition_suffix = f" of {core.name}" if core.coalitions.has_multiple else ""
+    close_matches = difflib.get_close_matches(purpose, known, n=1)
     raise RequestRefusedError(
         "purpose_unknown",
-        f"The purpose {purpose} is not defined in any policy{of}."
-        + (f" Did you mean {near[0]}?" if near else f" Available purposes: {format_truncated_list(known)}."),
+        f"The purpose {purpose} is not defined in any policy{coalition_suffix}."
+        + (
+            f" Did you mean {close_matches[0]}?"
+            if close_matches
+            else f" Available purposes: {format_truncated_list(known)}."
+        ),
         422,
         "Fix the purpose where it is set: `comity/purpose` on the asset, job, or run; purpose=... in govern"
         " or comity.step; --purpose; or `purpose` in node.toml. To define a new purpose, add a [[purposes]]"

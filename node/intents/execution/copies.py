@@ -31,7 +31,7 @@ from comity.node.access_checks.copy_status import (
 )
 from comity.node.access_checks.request import AccessRequest, UnmetCondition
 from comity.node.client.governance_schemas import (
-    EVERYBODY,
+    ALL_MEMBERS,
     ApprovedCopy,
     ReleaseRequest,
     ReleaseResponse,
@@ -40,7 +40,7 @@ from comity.node.client.governance_schemas import (
 from comity.node.client.problems import RequestRefusedError, build_not_found_error
 from comity.node.client.step_schemas import GovernanceSummary, PublicationRequest
 from comity.node.core.core import CoalitionCore
-from comity.node.core.covered_assets import OUT
+from comity.node.core.covered_assets import GOVERNANCE_MISSING
 from comity.node.derived_state.assets import ADOPTION, format_local_asset_name
 from comity.node.derived_state.results import (
     find_release_blockers,
@@ -66,7 +66,7 @@ from comity.protocol.serialization.verified import VerifiedRecord, has_body_type
 
 
 def authorize_copy(
-    core: CoalitionCore, actuation: bytes, form: ReleaseRequest, *, through_node: bool = False
+    core: CoalitionCore, version_id: bytes, release_request: ReleaseRequest, *, through_node: bool = False
 ) -> ReleaseResponse:
     """Whether a member, or everybody else, may get a copy of a version of this organization now.
 
@@ -77,66 +77,76 @@ def authorize_copy(
     Raises:
         Refused: `not_found`: no own version; `form_invalid`: no member of the only coalition; `governance_missing`.
     """
-    core = core.coalitions.find_core_with_record(actuation, core)
-    version, _ = _get_own_version(core, actuation)
-    is_known = form.member == EVERYBODY or form.member in core.holdings.epoch.members
+    core = core.coalitions.find_core_with_record(version_id, core)
+    version, _ = _get_own_version(core, version_id)
+    is_known = (
+        release_request.member == ALL_MEMBERS or release_request.member in core.record_set.epoch.members
+    )
     if not is_known and not core.coalitions.has_multiple:
         raise RequestRefusedError(
-            "form_invalid", f"{form.member!r:.80} is not a member of the coalition.", 422
+            "form_invalid", f"{release_request.member!r:.80} is not a member of the coalition.", 422
         )
-    request = build_copy_request(core, version, form.member, in_clear=form.copying and not form.sealed)
+    request = build_copy_request(
+        core,
+        version,
+        release_request.member,
+        is_unencrypted=release_request.copying and not release_request.sealed,
+    )
     try:
-        answer = _allow_copy(authorize_access(request), copying=form.copying, through_node=through_node)
+        response = _allow_copy(
+            authorize_access(request), copying=release_request.copying, through_node=through_node
+        )
     except AccessDeniedError as refusal:
-        if refusal.code == OUT:
+        if refusal.code == GOVERNANCE_MISSING:
             raise
-        answer = _refuse_copy(request, refusal.unmet, copying=form.copying)
-    lacking = merge_release_blockers(lack.lacking for lack in request.missing_releases)
-    answer = replace(answer, approvals=sorted(lacking.needed), withheld=sorted(lacking.withheld))
-    if any(uses_per_version_approval(coalition.holdings) for coalition in core.coalitions):
-        kept = _find_versions_to_retain(
+        response = _refuse_copy(request, refusal.unmet, copying=release_request.copying)
+    blockers = merge_release_blockers(blocker.needs for blocker in request.missing_releases)
+    response = replace(response, approvals=sorted(blockers.needed), withheld=sorted(blockers.withheld))
+    if any(uses_per_version_approval(coalition.record_set) for coalition in core.coalitions):
+        retained = _find_versions_to_retain(
             core, version.body.asset, version.body.partition, version.header.realm
         )
-        answer = replace(answer, kept=kept.digests, each_version=bool(request.results))
+        response = replace(response, kept=retained.digests, each_version=bool(request.results))
     previous = next(
-        (shared.body.previous for _, shared in list_shareable_records(core, version, form.member)), None
+        (shared.body.previous for _, shared in list_shareable_records(core, version, release_request.member)),
+        None,
     )
-    if form.copying and previous is not None:
+    if release_request.copying and previous is not None:
         # The store also learns whether the copy of the previous version is out of date.
         return replace(
-            answer,
+            response,
             old=describe_out_of_date_version(
                 core.coalitions.find_core_with_record(previous, core), previous, EXCHANGE
             ),
         )
-    return answer
+    return response
 
 
-def _allow_copy(
-    cleared: AccessGrant[Literal["copy"]], *, copying: bool, through_node: bool
-) -> ReleaseResponse:
+def _allow_copy(grant: AccessGrant[Literal["copy"]], *, copying: bool, through_node: bool) -> ReleaseResponse:
     """Allow a copy. If it is about to be made, its record is stored first, and its sidecar comes with the answer."""
-    request = cleared.request
+    request = grant.request
     (requested,), receiver = request.versions, request.receiver
     ((core, version),) = list_shareable_records(*requested, receiver)
-    record = find_copy_record_id(core.holdings, version, receiver, in_exchange=copying and not through_node)
+    record = find_copy_record_id(core.record_set, version, receiver, in_exchange=copying and not through_node)
     if not copying:
         return ReleaseResponse(True, record=record.hex() if record else "")
     _record_awaiting_approval(request)
     clear_copy_refusals(core, version, receiver)
     if record is None:
         approvals = (
-            approval.id for twin in request.records for approval in list_version_approvals(*twin, receiver)
+            approval.id
+            for counterpart in request.records
+            for approval in list_version_approvals(*counterpart, receiver)
         )
         now = core.clock.now()
         copy = sign_copy_record(
-            core.identity.author, version, receiver, now, *approvals, through_node=through_node
+            core.identity.signing_identity, version, receiver, now, *approvals, through_node=through_node
         )
         to_notify = set(version.header.governance.owners if version.header.governance else ())
-        if any(uses_per_version_approval(coalition.holdings) for coalition in core.coalitions):
+        if any(uses_per_version_approval(coalition.record_set) for coalition in core.coalitions):
             # A recipient reads the version that it got last, so it has to know of the copy.
             to_notify.update(find_release_blockers(core, version, receiver))
-        core.publish([copy], to_notify & core.holdings.epoch.members.keys(), durable=bool(request.results))
+        core.publish([copy], to_notify & core.record_set.epoch.members.keys(), durable=bool(request.results))
         record = copy.id
     return ReleaseResponse(True, record=record.hex(), sidecar=build_sidecar(core, version.id))
 
@@ -151,8 +161,8 @@ def _refuse_copy(
     """
     ((core, version),) = request.versions
     records = [
-        find_copy_record_id(coalition.holdings, twin, request.receiver)
-        for coalition, twin in list_shareable_records(core, version, request.receiver)
+        find_copy_record_id(coalition.record_set, counterpart, request.receiver)
+        for coalition, counterpart in list_shareable_records(core, version, request.receiver)
     ]
     if copying:
         remember_blocked_recipient(core, version, request.receiver)
@@ -169,13 +179,21 @@ def _record_awaiting_approval(request: AccessRequest[Literal["copy"]]) -> None:
     """
     receiver = request.receiver
     for result in request.results:
-        checking = [(lack.core, lack.made) for lack in request.missing_releases if lack.lacking.each_version]
-        for coalition, version in (*checking, *list_shareable_records(*result, receiver)):
-            if receiver not in list_recipients_awaiting_approval(coalition.holdings, version):
-                waits = sign_copy_record(
-                    coalition.identity.author, version, receiver, coalition.clock.now(), claim=COPY_WAITS
+        approving_coalitions = [
+            (blocker.core, blocker.version)
+            for blocker in request.missing_releases
+            if blocker.needs.each_version
+        ]
+        for coalition, version in (*approving_coalitions, *list_shareable_records(*result, receiver)):
+            if receiver not in list_recipients_awaiting_approval(coalition.record_set, version):
+                waiting_record = sign_copy_record(
+                    coalition.identity.signing_identity,
+                    version,
+                    receiver,
+                    coalition.clock.now(),
+                    claim=COPY_WAITS,
                 )
-                coalition.publish([waits], (), durable=True)
+                coalition.publish([waiting_record], (), durable=True)
 
 
 def iter_versions_to_retain(core: CoalitionCore) -> Iterator[list[RetainedVersions] | None]:
@@ -189,10 +207,10 @@ def iter_versions_to_retain(core: CoalitionCore) -> Iterator[list[RetainedVersio
     slots = {(head.asset, head.partition): (coalition, head.actuation) for coalition, head in heads}
     for coalition, version_id in slots.values():
         version = get_version_record(coalition, version_id)
-        kept = _find_versions_to_retain(
+        retained = _find_versions_to_retain(
             core, version.body.asset, version.body.partition, version.header.realm
         )
-        partitions.append(replace(kept, version=version_id.hex()))
+        partitions.append(replace(retained, version=version_id.hex()))
         yield None
     yield partitions
 
@@ -211,13 +229,13 @@ def _find_versions_to_retain(core: CoalitionCore, asset: str, partition: str, re
         )
         for result in iter_partition_copy_statuses(coalition, head)
         if not result.reason
-        and not is_version_out_of_date(coalition.holdings, result.made.id, core.clock.now())
+        and not is_version_out_of_date(coalition.record_set, result.version.id, core.clock.now())
     ]
-    results.sort(key=lambda result: -result.made.body.generation)
-    digests = {result.made.id: result.made.body.content.digest.hex() for result in results}
+    results.sort(key=lambda result: -result.version.body.generation)
+    digests = {result.version.id: result.version.body.content.digest.hex() for result in results}
     # A result of several coalitions is named once, by any of its ids.
     ready = {
-        (result.to, result.made.body.generation): result.made.id
+        (result.recipient, result.version.body.generation): result.version.id
         for result in results
         if result.state != "waiting"
     }
@@ -256,28 +274,30 @@ def refuse_if_version_approval_required(
 
 
 def update_wildcard_copy(
-    core: CoalitionCore, home: NodeDirectory, actuation: bytes, form: PublicationRequest
+    core: CoalitionCore, home: NodeDirectory, version_id: bytes, request: PublicationRequest
 ) -> GovernanceSummary:
     """Note an asset if a wildcard publishes it, or else drop its note. Raises: Refused: `not_found`: no own version."""
-    version, state = _get_own_version(core.coalitions.find_core_with_record(actuation, core), actuation)
+    version, state = _get_own_version(core.coalitions.find_core_with_record(version_id, core), version_id)
     asset = version.body.asset
-    path = home.given_away / f"{sha256(asset.encode()).hex()[:32]}.json"
-    if form.wildcard:
-        home.given_away.mkdir(mode=0o700, exist_ok=True)
-        note = WildcardCopy(asset, form.wildcard, form.copy, form.exchange, state.data_classes)
-        write_file(path, msgspec.json.encode(note))
+    path = home.wildcard_copies / f"{sha256(asset.encode()).hex()[:32]}.json"
+    if request.wildcard:
+        home.wildcard_copies.mkdir(mode=0o700, exist_ok=True)
+        wildcard_copy = WildcardCopy(
+            asset, request.wildcard, request.copy, request.exchange, state.data_classes
+        )
+        write_file(path, msgspec.json.encode(wildcard_copy))
     else:
         path.unlink(missing_ok=True)
     return build_governance_summary(state)
 
 
 def _get_own_version(
-    core: CoalitionCore, actuation: bytes
+    core: CoalitionCore, version_id: bytes
 ) -> tuple[VerifiedRecord[MaterializationRecord], GovernanceState]:
-    record = core.holdings.get(actuation)
+    record = core.record_set.get(version_id)
     state = record.header.governance if record is not None and record.member == core.identity.member else None
     if not has_body_type(record, MaterializationRecord) or state is None:
         kind = record.header.kind if record is not None else ""
-        missing = f"This node has no version {actuation.hex()[:16]} written by your organization."
-        raise build_not_found_error(actuation, kind, "a version written by your organization", missing, "")
+        missing = f"This node has no version {version_id.hex()[:16]} written by your organization."
+        raise build_not_found_error(version_id, kind, "a version written by your organization", missing, "")
     return record, state

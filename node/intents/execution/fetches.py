@@ -46,12 +46,12 @@ def authorize_file_download(
     """The files of which a member's node gets a range now. They are on record as given when this returns.
 
     Raises:
-        Refused: as `clear_for_reader`; `version_replaced` or `shared_file_missing`: the first file is not here.
+        Refused: as `authorize_reader`; `version_replaced` or `shared_file_missing`: the first file is not here.
     """
-    held = permitted_reads.require_partner_permit(core, request.permit, "fetch")
-    if held.intent.member != member:
+    active_permit = permitted_reads.require_partner_permit(core, request.permit, "fetch")
+    if active_permit.intent.member != member:
         raise RequestRefusedError("fetch_refused", "The permit belongs to a different member.")
-    first, *others = permitted_reads.require_own_permitted_inputs(held, request.versions, "fetch")
+    first, *others = permitted_reads.require_own_permitted_inputs(active_permit, request.versions, "fetch")
     first_size = get_file_size(files.get_version_path(first.body))
     versions, sizes = [first], [first_size or 0]
     for version in others:
@@ -60,26 +60,26 @@ def authorize_file_download(
             break
         versions.append(version)
         sizes.append(size)
-    fetch = AccessRequest("fetch", core, [(core, version) for version in versions], [held], member)
-    cleared = permitted_reads.authorize_reader(fetch)
+    fetch = AccessRequest("fetch", core, [(core, version) for version in versions], [active_permit], member)
+    grant = permitted_reads.authorize_reader(fetch)
     if first_size is None:
         raise _build_missing_file_error(core, first, member)
     if request.offset > first_size:
         raise RequestRefusedError(
             "fetch_refused", "The offset is past the end of the file that the download request refers to."
         )
-    _record_download(cleared)
+    _record_download(grant)
     return FileRangeHeader(tuple(sizes)), [files.get_version_path(version.body) for version in versions]
 
 
 def _build_missing_file_error(core: CoalitionCore, record: VersionRecord, member: str) -> RequestRefusedError:
     version = record.body
-    words = f"version {version.generation} of {version.asset}" + (
+    version_label = f"version {version.generation} of {version.asset}" + (
         f"@{version.partition}" if version.partition else ""
     )
     newest = get_latest_generation(core, version.asset, version.partition)
     text = (
-        f"The writer's node has no file for {words}. A share covers only versions created after it starts,"
+        f"The writer's node has no file for {version_label}. A share covers only versions created after it starts,"
         " so the writer must materialize a new version"
     )
     if is_subject_to_version_approval(core, record, member):
@@ -87,23 +87,25 @@ def _build_missing_file_error(core: CoalitionCore, record: VersionRecord, member
         newest = (find_last_copied_version(core, record, member) or record).body.generation
         text += " and have it approved"
     if newest > version.generation:
-        return RequestRefusedError("version_replaced", f"A newer version has replaced {words}.")
+        return RequestRefusedError("version_replaced", f"A newer version has replaced {version_label}.")
     return RequestRefusedError("shared_file_missing", f"{text}.")
 
 
-def _record_download(cleared: AccessGrant[Literal["fetch"]]) -> None:
+def _record_download(grant: AccessGrant[Literal["fetch"]]) -> None:
     """Record each version once for the permit. Its first fetch also counts as the member's copy."""
-    request = cleared.request
+    request = grant.request
     ((core, intent, permit),), member = request.permits, request.receiver
-    giving = ShareRelease(NO_SALT, to=intent.body.requester, intent=intent.id, permit=permit.id, files=True)
-    recorded = find_already_released_versions(core, giving)
+    share_release = ShareRelease(
+        NO_SALT, to=intent.body.requester, intent=intent.id, permit=permit.id, files=True
+    )
+    recorded = find_already_released_versions(core, share_release)
     versions = [version for _, version in request.versions if version.id not in recorded]
     if not versions:
         return
-    uncopied = [version for version in versions if not has_fetched(core.holdings, version, member)]
+    uncopied = [version for version in versions if not has_fetched(core.record_set, version, member)]
     copies = [
         sign_first_fetch_record(
-            core.holdings, core.identity.author, version, member, permit.id, core.clock.now()
+            core.record_set, core.identity.signing_identity, version, member, permit.id, core.clock.now()
         )
         for version in uncopied
     ]
@@ -113,22 +115,22 @@ def _record_download(cleared: AccessGrant[Literal["fetch"]]) -> None:
     for version in versions:
         by_asset[version.body.asset].append(version.id)
         clear_copy_refusals(core, version, member)
-    record_release(core, giving, by_asset)
+    record_release(core, share_release, by_asset)
 
 
 def _collect_member_owners(core: CoalitionCore, versions: Sequence[VersionRecord]) -> set[str]:
     states = (version.header.governance for version in versions)
     owners = {owner for state in states if state is not None for owner in state.owners}
-    return owners & core.holdings.epoch.members.keys()
+    return owners & core.record_set.epoch.members.keys()
 
 
 # At the reader
 
 
 class OutgoingFileRequest(NamedTuple):
-    held: CoalitionPermit
+    permit: CoalitionPermit
     writer: str
-    ask: FileRangeRequest
+    message: FileRangeRequest
 
 
 def _require_permits(core: CoalitionCore, intent: bytes) -> list[CoalitionPermit]:
@@ -141,9 +143,9 @@ def _require_permits(core: CoalitionCore, intent: bytes) -> list[CoalitionPermit
 def list_partner_files(core: CoalitionCore, intent: bytes, name: str) -> list[PartnerFile]:
     """The versions of a partner's asset that the permitted outputs of an own step read."""
     asset, by_partition = resolve_asset_id(core, name), dict[str, PartnerFile]()
-    for coalition, asked, permit in _require_permits(core, intent):
+    for coalition, intent_record, permit in _require_permits(core, intent):
         for origin, version in iter_permitted_inputs(
-            coalition, asked, list_permitted_groups(asked.body, permit.body.claims)
+            coalition, intent_record, list_permitted_groups(intent_record.body, permit.body.claims)
         ):
             # A partner's version that has crossed is an input in its own coalition, too.
             if (origin, version.body.asset) == (coalition, asset):
@@ -160,25 +162,25 @@ def list_partner_files(core: CoalitionCore, intent: bytes, name: str) -> list[Pa
     return [by_partition[partition] for partition in sorted(by_partition)]
 
 
-def build_file_request(core: CoalitionCore, form: FetchRangeRequest) -> OutgoingFileRequest:
+def build_file_request(core: CoalitionCore, request: FetchRangeRequest) -> OutgoingFileRequest:
     """The request to the writer of some inputs of an own step. The writer checks that the permit names them.
 
     Raises:
-        Refused: as `clear_or_renew`; `form_invalid`, `not_found`.
+        Refused: as `authorize_or_request_new_vote`; `form_invalid`, `not_found`.
     """
-    if not 1 <= len(form.versions) <= KEYS_MAX:
+    if not 1 <= len(request.versions) <= KEYS_MAX:
         raise RequestRefusedError(
             "form_invalid", f"The request field `versions` must have between 1 and {KEYS_MAX} entries.", 422
         )
-    if not 0 <= form.offset <= INT_MAX:
+    if not 0 <= request.offset <= INT_MAX:
         raise RequestRefusedError("form_invalid", "The request field `offset` is out of range.", 422)
-    ids = tuple(parse_hex_id(version, "versions") for version in form.versions)
-    permits = _require_permits(core, parse_hex_id(form.intent, "intent"))
-    if not form.offset:
+    ids = tuple(parse_hex_id(version, "versions") for version in request.versions)
+    permits = _require_permits(core, parse_hex_id(request.intent, "intent"))
+    if not request.offset:
         # The writer clears each range. This node also knows the step's permits in other coalitions.
         permitted_reads.authorize_or_request_new_vote(AccessRequest("own_key", core, permits=permits))
-    for held in permits:
-        version = held.core.holdings.get(ids[0], MaterializationRecord)
+    for active_permit in permits:
+        version = active_permit.core.record_set.get(ids[0], MaterializationRecord)
         if version is None:
             continue
         if version.member == core.identity.member:
@@ -187,13 +189,15 @@ def build_file_request(core: CoalitionCore, form: FetchRangeRequest) -> Outgoing
                 f" {unescape_asset_names(version.body.asset)}"
             )
             raise RequestRefusedError("form_invalid", text, 422)
-        return OutgoingFileRequest(held, version.member, FileRangeRequest(held.permit.id, ids, form.offset))
+        return OutgoingFileRequest(
+            active_permit, version.member, FileRangeRequest(active_permit.permit.id, ids, request.offset)
+        )
     raise RequestRefusedError("not_found", "This version was not found in any of the step's coalitions.", 404)
 
 
 def renew_rejected_permit(lapsed: CoalitionPermit) -> None:
     """Ask the members again, because a writer has refused a permit as lapsed. Its clock may be ahead of this node's."""
     tracked = lapsed.core.requester.get_tracked_intent(lapsed.intent.id)
-    standing = tracked.current_permit if tracked is not None else None
-    if standing is not None and standing.id == lapsed.permit.id:
+    current_permit = tracked.current_permit if tracked is not None else None
+    if current_permit is not None and current_permit.id == lapsed.permit.id:
         lapsed.core.retry_vote_request(lapsed.intent.id)

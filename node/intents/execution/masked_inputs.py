@@ -40,7 +40,7 @@ from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.column_classes import compute_column_key
-from comity.protocol.decision_inputs.execution_modes import APART
+from comity.protocol.decision_inputs.execution_modes import ISOLATED_ENVIRONMENTS
 from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, get_extract_source
 from comity.protocol.decision_inputs.masked_columns import (
     MaskedColumn,
@@ -49,10 +49,10 @@ from comity.protocol.decision_inputs.masked_columns import (
     format_list_filter,
 )
 from comity.protocol.decision_inputs.value_obligations import (
-    CONDITIONS,
     FIXED,
-    LISTS,
+    LIST_FILTERS,
     PSEUDONYM,
+    ROW_FILTERS,
     SHARED,
     VALUE_OBLIGATIONS,
     WITHOUT_FLAGGED,
@@ -66,7 +66,9 @@ from comity.protocol.serialization.verified import VerifiedRecord
 def get_key_environment(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
     """The realm whose keys a step gets. Work that is kept `APART`, such as a dry run, uses its credential's realm."""
     credential = (
-        core.holdings.get(intent.body.credential, Credential) if intent.header.realm in APART else None
+        core.record_set.get(intent.body.credential, Credential)
+        if intent.header.realm in ISOLATED_ENVIRONMENTS
+        else None
     )
     return get_credential_environment(credential.body) if credential is not None else intent.header.realm
 
@@ -86,13 +88,15 @@ class InputMaskingAnalyzer:
         answer: StepResponse,
         key_of: Callable[[str], str],
     ) -> None:
-        self._core, self._intent, self._key_of = core, intent, key_of
-        self._terms = {
-            output.asset: [Obligation(term.code, term.parameters) for term in output.obligations]
+        self._core, self._intent, self._get_key_id = core, intent, key_of
+        self._obligations = {
+            output.asset: [
+                Obligation(obligation.code, obligation.parameters) for obligation in output.obligations
+            ]
             for output in answer.outputs
         }
         self._outputs, self._tracer = collect_step_outputs(core, intent.id), MaskingTracer(core)
-        self._step = MaskedColumn(
+        self._step_replacement = MaskedColumn(
             FIXED, "", "", core.identity.member, intent.body.purpose, get_key_environment(core, intent)
         )
         self._inputs: dict[str, list[TracedInput]] = {}
@@ -111,14 +115,18 @@ class InputMaskingAnalyzer:
         warnings: dict[str, None] = {}
         run = self._intent.body.run
         is_adoption = (run.orchestrator, run.step) == ADOPTION
-        for asset in self._terms:
+        for asset in self._obligations:
             if get_extract_source(asset):
                 by_output[asset] = self._analyze_extract_source(asset)
             # The runner sees the values of an agent's tables. An adoption reads the versions that it replaces.
             elif not self._is_agent_step and not is_adoption:
                 by_output[asset], warning = self._analyze_table_inputs(asset)
                 warnings[warning] = None
-        not_empty = {asset: earlier for asset, earlier in by_output.items() if earlier != UpstreamMasking()}
+        not_empty = {
+            asset: upstream_masking
+            for asset, upstream_masking in by_output.items()
+            if upstream_masking != UpstreamMasking()
+        }
         return not_empty, list(filter(None, warnings))
 
     def _analyze_table_inputs(self, asset: str) -> tuple[UpstreamMasking, str]:
@@ -127,17 +135,22 @@ class InputMaskingAnalyzer:
         Pseudonyms for different purposes, or under an own and a shared key, get at most a warning.
         """
         inputs = self._trace_inputs(asset)
-        in_inputs, real = self._collect_input_replacements(asset, inputs), find_unmasked_columns(inputs)
-        refusal, warning = find_pseudonym_key_mismatch(in_inputs, is_step=True)
+        input_replacements, unmasked_columns = (
+            self._collect_input_replacements(asset, inputs),
+            find_unmasked_columns(inputs),
+        )
+        refusal, warning = find_pseudonym_key_mismatch(input_replacements, is_step=True)
         if refusal:
             raise RequestRefusedError("pseudonyms_differ", refusal, 409)
         # A column may have real values in one input, and pseudonyms of another key in a second. It loses its name,
         # because the record could not say whether it has pseudonyms of pseudonyms.
-        followed = [
-            replace(replaced, column="") if replaced.cure and replaced.column in real else replaced
-            for replaced in in_inputs
+        traced = [
+            replace(replaced, column="")
+            if replaced.cure and replaced.column in unmasked_columns
+            else replaced
+            for replaced in input_replacements
         ]
-        return UpstreamMasking(followed), warning
+        return UpstreamMasking(traced), warning
 
     def find_filter_list_pseudonyms(
         self, core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
@@ -147,20 +160,24 @@ class InputMaskingAnalyzer:
 
     def _needs_lineage_trace(self) -> bool:
         """Whether the lineage has to be read. Most projects replace no values."""
-        terms = (term for obligations in self._terms.values() for term in obligations)
-        read = (version for output in self._outputs.values() for _, version in output.read.values())
+        output_obligations = (
+            obligation for obligations in self._obligations.values() for obligation in obligations
+        )
+        read = (version for output in self._outputs.values() for _, version in output.input_versions.values())
         bundles = (bundle for coalition in self._core.coalitions for bundle in coalition.policies)
         return (
             self._is_agent_step
-            or any(term.code in VALUE_OBLIGATIONS for term in terms)
+            or any(obligation.code in VALUE_OBLIGATIONS for obligation in output_obligations)
             or any(version.body.pseudonym_keys for version in read)
             or any(PSEUDONYM in bundle.policy.rules for bundle in bundles)
         )
 
     def _trace_inputs(self, asset: str) -> list[TracedInput]:
         if asset not in self._inputs:
-            output, terms = self._outputs[asset], self._terms.get(asset, ())
-            self._inputs[asset] = self._tracer.trace_inputs(output.read.values(), terms)
+            output, output_obligations = self._outputs[asset], self._obligations.get(asset, ())
+            self._inputs[asset] = self._tracer.trace_inputs(
+                output.input_versions.values(), output_obligations
+            )
             self._inputs[asset] += [self._build_planned_input(parent) for parent in sorted(output.parents)]
         return self._inputs[asset]
 
@@ -168,26 +185,30 @@ class InputMaskingAnalyzer:
         """Another output of the same step, as the input that it will be once its permit is applied."""
         name, columns = format_local_asset_name(self._core, asset), self._outputs[asset].columns
         names = columns or {column for table in self._trace_inputs(asset) for column in table.columns}
-        terms = list(expand_class_obligations(self._terms.get(asset, ()), sorted(names)))
+        output_obligations = list(expand_class_obligations(self._obligations.get(asset, ()), sorted(names)))
         new = compute_strictest_maskings(
-            terms,
-            replace(self._step, asset=name),
-            lambda kind: (self._key_of(kind),),
-            find_applied_filter_lists(self._core, terms, list(self._outputs[asset].read.values())),
+            output_obligations,
+            replace(self._step_replacement, asset=name),
+            lambda kind: (self._get_key_id(kind),),
+            find_applied_filter_lists(
+                self._core, output_obligations, list(self._outputs[asset].input_versions.values())
+            ),
         )
         return TracedInput(
             name, columns, derive_masking_trace(self._trace_inputs(asset), columns or None, new)
         )
 
     def _map_filter_lists_read(self, asset: str) -> dict[str, str]:
-        """The lists that an output reads. Maps each `list_term` with its generation to the term without it."""
-        if asset not in self._terms:
+        """The lists that an output reads. Maps each `format_list_filter` with its generation to the term without it."""
+        if asset not in self._obligations:
             return {}
-        terms = (
-            Obligation(term.code, {"list": term.parameters.get("list", ""), "column": ""})
-            for term in self._terms[asset]
+        output_obligations = (
+            Obligation(obligation.code, {"list": obligation.parameters.get("list", ""), "column": ""})
+            for obligation in self._obligations[asset]
         )
-        read = find_applied_filter_lists(self._core, terms, list(self._outputs[asset].read.values()))
+        read = find_applied_filter_lists(
+            self._core, output_obligations, list(self._outputs[asset].input_versions.values())
+        )
         return {name: name.rpartition(" ")[0] for name, _ in read}
 
     def _collect_input_replacements(self, asset: str, inputs: Iterable[TracedInput]) -> list[MaskedColumn]:
@@ -210,23 +231,23 @@ class InputMaskingAnalyzer:
         They stay if they have the step's key. An extract also accepts a partner's for the same purpose and realm,
         unless they are pseudonyms of pseudonyms (`over`). Own pseudonyms are stale if only the key has changed.
         """
-        step = self._step
+        step = self._step_replacement
         if replaced.code != PSEUDONYM:
             return replaced
-        is_own, has_key = replaced.writer == step.writer, self._key_of(replaced.kind) in replaced.keys
-        is_alike = (replaced.purpose, replaced.realm) == (step.purpose, step.realm) and not replaced.over
+        is_own, has_key = replaced.writer == step.writer, self._get_key_id(replaced.kind) in replaced.keys
+        is_compatible = (replaced.purpose, replaced.realm) == (step.purpose, step.realm) and not replaced.over
         purpose = f" for the purpose {step.purpose}" if replaced.purpose != step.purpose else ""
         realm = f" in {step.realm}" if step.realm not in (replaced.realm, PRODUCTION) else ""
-        key = " with the same shared key" if replaced.kind == SHARED and not is_own and is_alike else ""
+        key = " with the same shared key" if replaced.kind == SHARED and not is_own and is_compatible else ""
         writer = "" if is_own else f"have {replaced.writer} "
-        cure = f"{writer}materialize {replaced.format_assets_to_rematerialize()} again{purpose}{realm}{key}"
-        is_partners = is_extract and is_alike and not is_own
+        remedy = f"{writer}materialize {replaced.format_assets_to_rematerialize()} again{purpose}{realm}{key}"
+        is_accepted_partner_pseudonym = is_extract and is_compatible and not is_own
         return replace(
             replaced,
-            stays=has_key or is_partners,
-            cure="" if has_key and not replaced.over else cure,
+            stays=has_key or is_accepted_partner_pseudonym,
+            cure="" if has_key and not replaced.over else remedy,
             is_own=is_own,
-            is_stale=is_own and is_alike and not has_key,
+            is_stale=is_own and is_compatible and not has_key,
         )
 
     def _analyze_extract_source(self, asset: str) -> UpstreamMasking:
@@ -236,10 +257,14 @@ class InputMaskingAnalyzer:
         list filters pseudonyms. Also refuses if the table has met an older list, and the newest cannot be applied.
         """
         source = get_extract_source(asset)
-        versions = [version for (name, _), version in self._outputs[asset].read.items() if name == source]
+        versions = [
+            version for (name, _), version in self._outputs[asset].input_versions.items() if name == source
+        ]
         inputs, name = self._tracer.trace_inputs(versions, ()), format_local_asset_name(self._core, source)
-        table, read = derive_masking_trace(inputs, None, ()), self._outputs[asset].read.values()
-        probed = table.probed or self._tracer.find_agent_chosen_list(read, self._terms[asset], table)
+        table, read = derive_masking_trace(inputs, None, ()), self._outputs[asset].input_versions.values()
+        probed = table.probed_asset or self._tracer.find_agent_chosen_list(
+            read, self._obligations[asset], table
+        )
         if probed:
             raise RequestRefusedError(
                 "table_unusable",
@@ -249,10 +274,12 @@ class InputMaskingAnalyzer:
                 409,
                 "Query its upstream tables instead.",
             )
-        met: dict[str, list[str]] = {}
+        applied_filters: dict[str, list[str]] = {}
         for condition, column in sorted(self._iter_applied_row_filters(asset, versions)):
-            met.setdefault(condition, []).append(column)
-        return UpstreamMasking(self._collect_input_replacements(asset, inputs), met, table.by_agent)
+            applied_filters.setdefault(condition, []).append(column)
+        return UpstreamMasking(
+            self._collect_input_replacements(asset, inputs), applied_filters, table.agent_asset
+        )
 
     def _iter_applied_row_filters(
         self, asset: str, versions: Sequence[CoalitionVersion]
@@ -266,14 +293,18 @@ class InputMaskingAnalyzer:
             condition: with_generation
             for with_generation, condition in self._map_filter_lists_read(asset).items()
         }
-        for term in self._terms[asset]:
-            if term.code not in CONDITIONS:
+        for obligation in self._obligations[asset]:
+            if obligation.code not in ROW_FILTERS:
                 continue
-            is_list = term.code in LISTS
-            condition = format_list_filter(term.code, term.parameters.get("list")) if is_list else term.code
-            by_class = [f"class={term.parameters['class']}"] if "class" in term.parameters else []
+            is_list = obligation.code in LIST_FILTERS
+            condition = (
+                format_list_filter(obligation.code, obligation.parameters.get("list"))
+                if is_list
+                else obligation.code
+            )
+            by_class = [f"class={obligation.parameters['class']}"] if "class" in obligation.parameters else []
             for column in by_class or [
-                name.casefold() for name in resolve_obligation_columns(term.parameters)
+                name.casefold() for name in resolve_obligation_columns(obligation.parameters)
             ]:
                 states = [self._get_row_filter_state(*version, condition, column) for version in versions]
                 required = newest.get(condition, condition)
@@ -286,12 +317,12 @@ class InputMaskingAnalyzer:
                 )
                 if has_older_list:
                     name = format_local_asset_name(self._core, get_extract_source(asset))
-                    listed = format_local_asset_name(
-                        self._core, resolve_asset_id(self._core, str(term.parameters.get("list")))
+                    list_name = format_local_asset_name(
+                        self._core, resolve_asset_id(self._core, str(obligation.parameters.get("list")))
                     )
                     message = (
                         f"{name} cannot be queried because it was filtered with an earlier version of the"
-                        f" list {listed}, and the latest version can no longer be applied to it. Materialize"
+                        f" list {list_name}, and the latest version can no longer be applied to it. Materialize"
                         f" {name} again."
                     )
                     raise RequestRefusedError("table_unusable", message, 409)
@@ -304,26 +335,31 @@ class InputMaskingAnalyzer:
         The set has a list's term with each generation that was applied, or the code of a flag. It is empty if the
         version has not met the condition.
         """
-        trace, terms = self._tracer.trace(core, version), collect_version_obligations(core, version)
+        trace, output_obligations = (
+            self._tracer.trace(core, version),
+            collect_version_obligations(core, version),
+        )
         if applied := {list_name for list_name in trace.lists if list_name.rpartition(" ")[0] == condition}:
             return applied, False
-        conditions = find_applied_filter_lists(core, terms, find_input_versions(core, version)[0])
+        conditions = find_applied_filter_lists(
+            core, output_obligations, find_input_versions(core, version)[0]
+        )
         flags = (
             name
-            for term in terms
-            if term.code == WITHOUT_FLAGGED
-            for name in resolve_obligation_columns(term.parameters)
+            for obligation in output_obligations
+            if obligation.code == WITHOUT_FLAGGED
+            for name in resolve_obligation_columns(obligation.parameters)
         )
         conditions |= {(f"{WITHOUT_FLAGGED} ", name.casefold()) for name in flags}
-        classed = get_listed_column_classes(require_governance(core), version.body.asset)
-        keys = {key for label in classed if f"class={label[0]}" == column for key in classed[label]}
+        classified = get_listed_column_classes(require_governance(core), version.body.asset)
+        keys = {key for label in classified if f"class={label[0]}" == column for key in classified[label]}
         applied = {
             with_generation.strip()
             for with_generation, name in conditions
             if with_generation.rpartition(" ")[0] == condition
             and (name == column or compute_column_key(escape_column_name(name)) in keys)
         }
-        real = normalize_column_names(version.body.content.columns) - {
+        unmasked_columns = normalize_column_names(version.body.content.columns) - {
             replaced.column for replaced in trace.replaced
         }
-        return applied, column in real
+        return applied, column in unmasked_columns

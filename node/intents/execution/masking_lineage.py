@@ -20,10 +20,10 @@ from comity.node.derived_state.assets import format_local_asset_name, resolve_as
 from comity.node.derived_state.class_obligations import add_column_keys_to_obligations
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit, Start
 from comity.protocol.bodies.outcome import Obligation
-from comity.protocol.decision_inputs.execution_modes import APART
+from comity.protocol.decision_inputs.execution_modes import ISOLATED_ENVIRONMENTS
 from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, get_extract_source
 from comity.protocol.decision_inputs.masked_columns import (
-    OLDER_ROWS,
+    OLDER_ROWS_SUFFIX,
     MaskedColumn,
     add_masked_column,
     clear_applied_lists,
@@ -33,7 +33,7 @@ from comity.protocol.decision_inputs.masked_columns import (
 from comity.protocol.decision_inputs.value_obligations import (
     CLASS_KEYS,
     FIXED,
-    LISTS,
+    LIST_FILTERS,
     OWN,
     PSEUDONYM,
     REPLACEMENTS,
@@ -43,7 +43,7 @@ from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type
 
-TRACES_KEPT_MAX: Final = 100_000
+CACHED_TRACES_MAX: Final = 100_000
 """Versions whose result stays in memory. Records never change, so each is read once."""
 
 
@@ -59,10 +59,10 @@ class MaskingTrace:
     """
 
     replaced: frozenset[MaskedColumn] = frozenset()
-    by_agent: str = ""
-    probed: str = ""
+    agent_asset: str = ""
+    probed_asset: str = ""
     lists: frozenset[str] = frozenset()
-    is_whole: bool = True
+    is_complete: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,28 +75,29 @@ class TracedInput:
     is_list: bool = False
 
 
-_KEPT: Final = WeakKeyDictionary[object, dict[bytes, MaskingTrace]]()
+_TRACE_CACHE: Final = WeakKeyDictionary[object, dict[bytes, MaskingTrace]]()
 
 
-def normalize_column_names(spelled: Iterable[str]) -> frozenset[str]:
-    return frozenset(unescape_column_name(name).casefold() for name in spelled)
+def normalize_column_names(names: Iterable[str]) -> frozenset[str]:
+    return frozenset(unescape_column_name(name).casefold() for name in names)
 
 
 def find_applied_filter_lists(
-    core: CoalitionCore, terms: Iterable[Obligation], read: Sequence[CoalitionVersion]
+    core: CoalitionCore, obligations: Iterable[Obligation], input_versions: Sequence[CoalitionVersion]
 ) -> set[tuple[str, str]]:
     """The lists of some obligations with the generation that was read, each with its column."""
-    generations = {version.body.asset: version.body.generation for _, version in read}
+    generations = {version.body.asset: version.body.generation for _, version in input_versions}
     applied: set[tuple[str, str]] = set()
-    for term in terms:
-        if term.code not in LISTS:
+    for obligation in obligations:
+        if obligation.code not in LIST_FILTERS:
             continue
-        name = str(term.parameters.get("list"))
+        name = str(obligation.parameters.get("list"))
         asset = resolve_asset_id(core, name)
         if asset in generations:
-            with_generation = f"{format_list_filter(term.code, name)} {generations[asset]}"
+            with_generation = f"{format_list_filter(obligation.code, name)} {generations[asset]}"
             applied.update(
-                (with_generation, column.casefold()) for column in resolve_obligation_columns(term.parameters)
+                (with_generation, column.casefold())
+                for column in resolve_obligation_columns(obligation.parameters)
             )
     return applied
 
@@ -105,56 +106,58 @@ def collect_version_obligations(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> tuple[Obligation, ...]:
     """The obligations of a version's permit, and those for classes in its other coalitions."""
-    permitted = find_permitted_partition(version.body, core.holdings.get)
+    permitted = find_permitted_partition(version.body, core.record_set.get)
     if permitted is None:
         # Without the permit, only replacements count: the restrictions also have the row filters of the inputs.
         restrictions = version.header.governance.restrictions if version.header.governance is not None else ()
-        return tuple(term for term in restrictions if term.code in REPLACEMENTS)
+        return tuple(obligation for obligation in restrictions if obligation.code in REPLACEMENTS)
     # An obligation for a class stays in the coalition that has asked for it.
-    twins = (
-        find_permitted_partition(twin.body, coalition.holdings.get)
-        for coalition, twin in core.coalitions.find_counterpart_records(core, version)
+    counterparts = (
+        find_permitted_partition(counterpart.body, coalition.record_set.get)
+        for coalition, counterpart in core.coalitions.find_counterpart_records(core, version)
     )
     others = (
-        term
-        for twin in twins
-        if twin
-        for term in add_column_keys_to_obligations(twin)
-        if CLASS_KEYS in term.parameters
+        obligation
+        for counterpart in counterparts
+        if counterpart
+        for obligation in add_column_keys_to_obligations(counterpart)
+        if CLASS_KEYS in obligation.parameters
     )
     names = list(map(unescape_column_name, version.body.content.columns))
     return tuple(expand_class_obligations([*add_column_keys_to_obligations(permitted), *others], names))
 
 
-def expand_class_obligations(terms: Iterable[Obligation], names: Collection[str]) -> Iterator[Obligation]:
+def expand_class_obligations(
+    obligations: Iterable[Obligation], names: Collection[str]
+) -> Iterator[Obligation]:
     """Yield each obligation. After an obligation for a class, yield a copy for each column in `names` of that class."""
-    for term in terms:
-        yield term
-        if CLASS_KEYS not in term.parameters:
+    for obligation in obligations:
+        yield obligation
+        if CLASS_KEYS not in obligation.parameters:
             continue
         options = {
-            name: value for name, value in term.parameters.items() if name not in ("class", CLASS_KEYS)
+            name: value for name, value in obligation.parameters.items() if name not in ("class", CLASS_KEYS)
         }
-        for column in resolve_obligation_columns(term.parameters, names):
-            yield Obligation(term.code, {**options, "column": column})
+        for column in resolve_obligation_columns(obligation.parameters, names):
+            yield Obligation(obligation.code, {**options, "column": column})
 
 
 def find_input_versions(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> tuple[list[CoalitionVersion], bool]:
     """The versions that a version is made from, in any coalition, and whether all of them are held."""
-    own = [(core, source) for source in core.holdings.get_all(version.body.inputs, MaterializationRecord)]
+    own = [(core, source) for source in core.record_set.get_all(version.body.inputs, MaterializationRecord)]
     crossed = (
         core.coalitions.find_versions_in_slot(slot)[:1]
         for _, slot in iter_cross_coalition_inputs(core, version)
     )
-    is_whole = len(own) == len(version.body.inputs)
-    return [*own, *(source for sources in crossed for source in sources)], is_whole
+    is_complete = len(own) == len(version.body.inputs)
+    return [*own, *(source for sources in crossed for source in sources)], is_complete
 
 
 @dataclass(slots=True)
 class StepOutput:
-    read: dict[tuple[str, str], CoalitionVersion] = field(
+    input_versions: dict[tuple[str, str], CoalitionVersion] = field(
         default_factory=dict[tuple[str, str], CoalitionVersion]
     )
     parents: set[str] = field(default_factory=set[str])
@@ -165,20 +168,23 @@ def collect_step_outputs(core: CoalitionCore, intent_id: bytes) -> dict[str, Ste
     """The assets that a step makes, each with the versions that it is made from."""
     outputs: dict[str, StepOutput] = {}
     for coalition, linked_id in list_linked_intents(core, intent_id):
-        intent, crossed = coalition.holdings.get(linked_id, Intent), get_crossing_slots(coalition, linked_id)
+        intent, crossed = (
+            coalition.record_set.get(linked_id, Intent),
+            get_crossing_slots(coalition, linked_id),
+        )
         if intent is None:
             continue
         for group in intent.body.classes:
             output = outputs.setdefault(
                 group.asset, StepOutput(columns=normalize_column_names(group.columns))
             )
-            versions = coalition.holdings.get_all(sorted(group.collect_input_ids()), MaterializationRecord)
+            versions = coalition.record_set.get_all(sorted(group.collect_input_ids()), MaterializationRecord)
             inputs = [(coalition, version) for version in versions]
             for crossing in group.crossings:
                 for slot in crossed.get(crossing.origin, ()):
                     inputs += core.coalitions.find_versions_in_slot(slot)[:1]
             for origin, version in inputs:
-                output.read[version.body.asset, version.body.partition] = (origin, version)
+                output.input_versions[version.body.asset, version.body.partition] = (origin, version)
             output.parents.update(intent.body.classes[i].asset for i in group.parents)
     return outputs
 
@@ -189,11 +195,11 @@ def collect_input_maskings(inputs: Iterable[TracedInput]) -> set[MaskedColumn]:
 
 def find_unmasked_columns(inputs: Iterable[TracedInput]) -> set[str]:
     """The columns that some input has with its real values. A column of that name may have those, or replaced ones."""
-    real: set[str] = set()
+    unmasked: set[str] = set()
     for table in inputs:
         if not table.is_list:
-            real |= table.columns - {replaced.column for replaced in table.trace.replaced}
-    return real
+            unmasked |= table.columns - {replaced.column for replaced in table.trace.replaced}
+    return unmasked
 
 
 def derive_masking_trace(
@@ -204,40 +210,42 @@ def derive_masking_trace(
     A replacement is inherited if the table has its column, and no input has real values under that name. Other
     pseudonyms are inherited without a column, because they may be in any.
     """
-    real, in_table = find_unmasked_columns(inputs), set[MaskedColumn]()
+    unmasked, maskings = find_unmasked_columns(inputs), set[MaskedColumn]()
     for replaced in collect_input_maskings(inputs):
-        if replaced.column not in real and (columns is None or replaced.column in columns):
-            in_table.add(replaced)
+        if replaced.column not in unmasked and (columns is None or replaced.column in columns):
+            maskings.add(replaced)
         elif replaced.code == PSEUDONYM:
-            in_table.add(replace(replaced, column=""))
+            maskings.add(replace(replaced, column=""))
     for replaced in new:
         if columns is None or replaced.column in columns:
-            in_table = add_masked_column(in_table, replaced)
+            maskings = add_masked_column(maskings, replaced)
     traces = [table.trace for table in inputs]
     return MaskingTrace(
-        frozenset(replace(replaced, via="") for replaced in in_table),
-        max((trace.by_agent for trace in traces), default=""),
-        max((trace.probed for trace in traces), default=""),
-        is_whole=all(trace.is_whole for trace in traces),
+        frozenset(replace(replaced, via="") for replaced in maskings),
+        max((trace.agent_asset for trace in traces), default=""),
+        max((trace.probed_asset for trace in traces), default=""),
+        is_complete=all(trace.is_complete for trace in traces),
     )
 
 
 def compute_strictest_maskings(
-    terms: Sequence[Obligation],
+    obligations: Sequence[Obligation],
     template: MaskedColumn,
     keys: Callable[[str], tuple[str, ...]],
     lists: Collection[tuple[str, str]],
 ) -> list[MaskedColumn]:
     """The strictest replacement of each column under some obligations. `keys` gives the ids for a kind of key."""
     by_column: dict[str, MaskedColumn] = {}
-    for term in (term for code in reversed(REPLACEMENTS) for term in terms if term.code == code):
-        kind = str(term.parameters.get("key", OWN)) if term.code == PSEUDONYM else ""
-        for column in (name.casefold() for name in resolve_obligation_columns(term.parameters)):
-            applied = tuple(sorted(name for name, tested in lists if tested == column))
+    for obligation in (
+        obligation for code in reversed(REPLACEMENTS) for obligation in obligations if obligation.code == code
+    ):
+        kind = str(obligation.parameters.get("key", OWN)) if obligation.code == PSEUDONYM else ""
+        for column in (name.casefold() for name in resolve_obligation_columns(obligation.parameters)):
+            applied = tuple(sorted(name for name, filtered_column in lists if filtered_column == column))
             ids = keys(kind) if kind else ()
             if ids or not kind:
                 by_column[column] = replace(
-                    template, code=term.code, column=column, kind=kind, keys=ids, lists=applied
+                    template, code=obligation.code, column=column, kind=kind, keys=ids, lists=applied
                 )
     return list(by_column.values())
 
@@ -246,16 +254,20 @@ class MaskingTracer:
     """Reads the lineage of versions for one request. Only complete traces are shared with later requests."""
 
     def __init__(self, core: CoalitionCore) -> None:
-        self._kept = _KEPT.setdefault(core.coalitions, {})
+        self._complete = _TRACE_CACHE.setdefault(core.coalitions, {})
         self._partial: dict[bytes, MaskingTrace] = {}
-        if len(self._kept) > TRACES_KEPT_MAX:
-            self._kept.clear()
+        if len(self._complete) > CACHED_TRACES_MAX:
+            self._complete.clear()
 
     def trace_inputs(
-        self, read: Iterable[CoalitionVersion], terms: Iterable[Obligation]
+        self, input_versions: Iterable[CoalitionVersion], obligations: Iterable[Obligation]
     ) -> list[TracedInput]:
         """Some versions as inputs. The lists of the obligations give no values to a table, and are left out."""
-        lists = [str(term.parameters.get("list")) for term in terms if term.code in LISTS]
+        lists = [
+            str(obligation.parameters.get("list"))
+            for obligation in obligations
+            if obligation.code in LIST_FILTERS
+        ]
         tables = (
             TracedInput(
                 format_local_asset_name(coalition, version.body.asset),
@@ -263,7 +275,7 @@ class MaskingTracer:
                 self.trace(coalition, version),
                 version.body.subjects is not None,
             )
-            for coalition, version in read
+            for coalition, version in input_versions
             if all(resolve_asset_id(coalition, name) != version.body.asset for name in lists)
         )
         return list(dict.fromkeys(tables))
@@ -276,12 +288,12 @@ class MaskingTracer:
             (coalition, ancestor), has_traced_inputs = pending.pop()
             if has_traced_inputs:
                 trace = self._compute_trace(coalition, ancestor)
-                (self._kept if trace.is_whole else self._partial)[ancestor.id] = trace
-            elif ancestor.id not in self._kept and ancestor.id not in self._partial:
-                self._partial[ancestor.id] = MaskingTrace(is_whole=False)
+                (self._complete if trace.is_complete else self._partial)[ancestor.id] = trace
+            elif ancestor.id not in self._complete and ancestor.id not in self._partial:
+                self._partial[ancestor.id] = MaskingTrace(is_complete=False)
                 pending.append(((coalition, ancestor), True))
                 pending += [(source, False) for source in find_input_versions(coalition, ancestor)[0]]
-        return self._kept.get(version.id) or self._partial[version.id]
+        return self._complete.get(version.id) or self._partial[version.id]
 
     def _compute_trace(
         self, core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
@@ -291,56 +303,71 @@ class MaskingTracer:
         The version is `probed`, so closed to queries, if an agent's values got pseudonyms or were looked up in a list
         that its extracts had not met. So is a version whose pseudonyms an agent's list filters, or with a probed input.
         """
-        read, is_whole = find_input_versions(core, version)
-        terms, name = (
+        input_versions, is_complete = find_input_versions(core, version)
+        obligations, name = (
             collect_version_obligations(core, version),
             format_local_asset_name(core, version.body.asset),
         )
-        intent, state = core.holdings.get(version.body.intent, Intent), version.header.governance
-        realm = PRODUCTION if version.header.realm in APART else version.header.realm
+        intent, state = core.record_set.get(version.body.intent, Intent), version.header.governance
+        realm = PRODUCTION if version.header.realm in ISOLATED_ENVIRONMENTS else version.header.realm
         template = MaskedColumn(
             FIXED, name, "", version.member, state.purpose if state is not None else "", realm
         )
         is_own = version.member == core.identity.member
-        lists = find_applied_filter_lists(core, terms, read) if is_own else set[tuple[str, str]]()
+        lists = (
+            find_applied_filter_lists(core, obligations, input_versions) if is_own else set[tuple[str, str]]()
+        )
         keys = tuple(key for key in version.body.pseudonym_keys if ":" not in key)
-        inputs, content = self.trace_inputs(read, terms), version.body.content
-        may_have_older_rows = content.bound_by == "nothing" or content.media_type.endswith(OLDER_ROWS)
+        inputs, content = self.trace_inputs(input_versions, obligations), version.body.content
+        may_have_older_rows = content.bound_by == "nothing" or content.media_type.endswith(OLDER_ROWS_SUFFIX)
         if may_have_older_rows:
             inputs = [_clear_applied_lists(table) for table in inputs]
-        new = compute_strictest_maskings(terms, template, lambda _: keys, lists)
+        new = compute_strictest_maskings(obligations, template, lambda _: keys, lists)
         trace = derive_masking_trace(inputs, normalize_column_names(content.columns), new)
-        trace = replace(trace, is_whole=trace.is_whole and is_whole and intent is not None)
+        trace = replace(trace, is_complete=trace.is_complete and is_complete and intent is not None)
         if intent is not None and intent.body.run.orchestrator == ORCHESTRATOR:
-            met = _find_extract_filter_lists(core, version, {source.body.asset for _, source in read})
+            extract_lists = _find_extract_filter_lists(
+                core, version, {source.body.asset for _, source in input_versions}
+            )
             replaced = _add_extract_pseudonyms(
-                trace.replaced, version, replace(template, lists=tuple(sorted(met or ())))
+                trace.replaced, version, replace(template, lists=tuple(sorted(extract_lists or ())))
             )
             # The request is kept with its version only after the version is recorded.
-            is_whole = trace.is_whole and (met is not None or not is_own)
-            trace = MaskingTrace(replaced, name, trace.probed, frozenset(met or ()), is_whole)
-        has_lists = any(term.code in LISTS for term in terms)
-        extracts_met_lists = bool(lists) and {term for term, _ in lists} <= trace.lists
+            is_complete = trace.is_complete and (extract_lists is not None or not is_own)
+            trace = MaskingTrace(
+                replaced, name, trace.probed_asset, frozenset(extract_lists or ()), is_complete
+            )
+        has_lists = any(entry.code in LIST_FILTERS for entry in obligations)
+        extracts_met_lists = bool(lists) and {entry for entry, _ in lists} <= trace.lists
         is_looked_up = has_lists and not extracts_met_lists
-        probes_agent_values = trace.by_agent and (keys or is_looked_up)
-        if probes_agent_values or self.find_agent_chosen_list(read, terms, trace):
-            return replace(trace, probed=name)
+        probes_agent_values = trace.agent_asset and (keys or is_looked_up)
+        if probes_agent_values or self.find_agent_chosen_list(input_versions, obligations, trace):
+            return replace(trace, probed_asset=name)
         return trace
 
     def find_agent_chosen_list(
-        self, read: Iterable[CoalitionVersion], terms: Sequence[Obligation], table: MaskingTrace
+        self,
+        input_versions: Iterable[CoalitionVersion],
+        obligations: Sequence[Obligation],
+        table: MaskingTrace,
     ) -> str:
         """The name of a list whose entries an agent has chosen, if it filters a table with pseudonyms; otherwise empty.
 
         The agent could see which pseudonyms the list removes, and so learn who is behind them.
         """
-        names = [str(term.parameters.get("list")) for term in terms if term.code in LISTS]
-        codes = {term.code for term in terms} | {replaced.code for replaced in table.replaced}
+        names = [
+            str(obligation.parameters.get("list"))
+            for obligation in obligations
+            if obligation.code in LIST_FILTERS
+        ]
+        codes = {obligation.code for obligation in obligations} | {
+            replaced.code for replaced in table.replaced
+        }
         if PSEUDONYM not in codes or not names:
             return ""
-        for coalition, version in read:
+        for coalition, version in input_versions:
             is_list = any(resolve_asset_id(coalition, name) == version.body.asset for name in names)
-            if is_list and self.trace(coalition, version).by_agent:
+            if is_list and self.trace(coalition, version).agent_asset:
                 return format_local_asset_name(coalition, version.body.asset)
         return ""
 
@@ -353,30 +380,30 @@ def _clear_applied_lists(table: TracedInput) -> TracedInput:
 
 
 def _add_extract_pseudonyms(
-    in_table: frozenset[MaskedColumn], version: VerifiedRecord[MaterializationRecord], template: MaskedColumn
+    maskings: frozenset[MaskedColumn], version: VerifiedRecord[MaterializationRecord], template: MaskedColumn
 ) -> frozenset[MaskedColumn]:
     """The replacements of an agent's version, with the pseudonyms that were computed for its extracts."""
     for kind, _, key in (
         key_name.partition(":") for key_name in version.body.pseudonym_keys if ":" in key_name
     ):
         new = replace(template, code=PSEUDONYM, kind=kind, keys=(key,))
-        same_kind = {old for old in in_table if old.code == PSEUDONYM and old.kind == kind and old.column}
+        same_kind = {old for old in maskings if old.code == PSEUDONYM and old.kind == kind and old.column}
         replaced_again = {
             replaced
             for old in same_kind
             for replaced in add_masked_column({old}, replace(new, column=old.column))
         }
-        in_table = in_table - same_kind | (replaced_again or {new})
-    return in_table
+        maskings = maskings - same_kind | (replaced_again or {new})
+    return maskings
 
 
 def _find_extract_filter_lists(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], tables: Collection[str]
 ) -> set[str] | None:
     """The lists that were applied to the extracts behind an agent's version; None if this node does not know."""
-    started, requests = core.holdings.get(version.body.start, Start), core.coalitions.agent_requests
-    is_own = started is not None and version.member == core.identity.member
-    request = requests.get(started.body.run.run) if started and requests and is_own else None
+    start_record, requests = core.record_set.get(version.body.start, Start), core.coalitions.agent_requests
+    is_own = start_record is not None and version.member == core.identity.member
+    request = requests.get(start_record.body.run.run) if start_record and requests and is_own else None
     if request is None or not request.version or not request.intents:
         return None
     intent_id = bytes.fromhex(request.intents[0])
@@ -387,7 +414,7 @@ def _find_extract_filter_lists(
         [
             (
                 output.columns,
-                find_applied_filter_lists(core, claimed.get(asset, ()), list(output.read.values())),
+                find_applied_filter_lists(core, claimed.get(asset, ()), list(output.input_versions.values())),
             )
             for asset, output in extracts.items()
             if get_extract_source(asset) in tables
@@ -400,15 +427,16 @@ def _iter_obligations_common_to_permits(
 ) -> Iterator[tuple[str, list[Obligation]]]:
     """The obligations that each permit of an intent had for an asset. The members may have been asked several times."""
     for coalition, linked_id in list_linked_intents(core, intent_id):
-        intent = coalition.holdings.get(linked_id, Intent)
-        permits = filter_by_body_type(Permit, coalition.holdings.list_by_subject(linked_id))
+        intent = coalition.record_set.get(linked_id, Intent)
+        permits = filter_by_body_type(Permit, coalition.record_set.list_by_subject(linked_id))
         if intent is None or not permits:
             continue
         classes = [list_permitted_groups(intent.body, permit.body.claims) for permit in permits]
         claimed = [
-            {output.group.asset: output.claim.obligations for output in of_permit} for of_permit in classes
+            {output.group.asset: output.claim.obligations for output in permit_outputs}
+            for permit_outputs in classes
         ]
         for asset in outputs:
-            first, *others = (of_permit.get(asset, ()) for of_permit in claimed)
-            if always := [term for term in first if all(term in other for other in others)]:
-                yield asset, always
+            first, *others = (permit_outputs.get(asset, ()) for permit_outputs in claimed)
+            if common := [obligation for obligation in first if all(obligation in other for other in others)]:
+                yield asset, common

@@ -28,7 +28,7 @@ from comity.node.access_checks.authorization import authorize_access
 from comity.node.access_checks.request import AccessRequest, CoalitionPermit
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.step_schemas import (
-    STARTED_TOGETHER_MAX,
+    ADDITIONAL_PARTITIONS_MAX,
     DiscardRequest,
     DiscardResponse,
     MaterializationRequest,
@@ -77,7 +77,7 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, fi
 
 CHECKS_MAX: Final = 64
 """Reasons that one verification names, as its form has it."""
-SIDECARS_CHARS: Final = 4 * 1_048_576
+RESPONSE_SIDECAR_CHARS_MAX: Final = 4 * 1_048_576
 """Characters of sidecars in one answer. Once an answer has more, no other version joins it."""
 
 
@@ -89,7 +89,7 @@ class _StartedWork(NamedTuple):
 
 
 def record_materialization(
-    core: CoalitionCore, form: MaterializationRequest, *, repeats: bool = False
+    core: CoalitionCore, request: MaterializationRequest, *, is_retry: bool = False
 ) -> MaterializationResponse:
     """Record the output of a start as a promoted version, and answer with the sidecar to store beside it.
 
@@ -102,46 +102,50 @@ def record_materialization(
             record is the answer again.
 
     Raises:
-        Refused: `form_invalid`, `salt_needed`; for the first version, as `_recordable` and `_sign_actuation`.
+        Refused: `form_invalid`, `salt_needed`; for the first version, as `_recordable` and `_sign_materialization`.
     """
-    if len(form.also) > STARTED_TOGETHER_MAX:
+    if len(request.also) > ADDITIONAL_PARTITIONS_MAX:
         raise RequestRefusedError(
-            "form_invalid", f"The request field `also` can have at most {STARTED_TOGETHER_MAX} versions.", 422
+            "form_invalid",
+            f"The request field `also` can have at most {ADDITIONAL_PARTITIONS_MAX} versions.",
+            422,
         )
-    requested = (form, *form.also)
+    requested = (request, *request.also)
     for output in requested:
         _require_matching_seal(output)
-    (first, first_intent), *others = _find_deciding_intents(core, form)
-    forms = [
-        replace(output, intent=first_intent.hex()) if output.intent == form.intent else output
+    (first, first_intent), *others = _find_deciding_intents(core, request)
+    requests = [
+        replace(output, intent=first_intent.hex()) if output.intent == request.intent else output
         for output in requested
     ]
-    twins: dict[CoalitionCore, list[MaterializationRequest]] = {}
+    counterpart_requests: dict[CoalitionCore, list[MaterializationRequest]] = {}
     for coalition, intent in others:
-        starts = _find_counterpart_starts(coalition, intent, first, form)
-        twins[coalition] = [
+        starts = _find_counterpart_starts(coalition, intent, first, request)
+        counterpart_requests[coalition] = [
             replace(output, intent=intent.hex(), start=_find_partition_start_id(starts, output.partition))
-            for output in forms
+            for output in requests
         ]
-    first_forms = {first: forms[0]} | {coalition: outputs[0] for coalition, outputs in twins.items()}
-    _require_salted_digests(first_forms, forms, repeats=repeats)
+    first_requests = {first: requests[0]} | {
+        coalition: outputs[0] for coalition, outputs in counterpart_requests.items()
+    }
+    _require_salted_digests(first_requests, requests, is_retry=is_retry)
     counts = (
-        _count_recordable_versions(coalition, outputs, repeats=repeats)
-        for coalition, outputs in twins.items()
+        _count_recordable_versions(coalition, outputs, is_retry=is_retry)
+        for coalition, outputs in counterpart_requests.items()
     )
-    answers = _record_in_coalition(first, forms[: min(counts, default=len(forms))], repeats=repeats)
-    for coalition, outputs in twins.items():
-        remaining = outputs[: len(answers)]
+    responses = _record_in_coalition(first, requests[: min(counts, default=len(requests))], is_retry=is_retry)
+    for coalition, outputs in counterpart_requests.items():
+        remaining = outputs[: len(responses)]
         while remaining:
-            recorded = _record_in_coalition(coalition, remaining, repeats=repeats)
+            recorded = _record_in_coalition(coalition, remaining, is_retry=is_retry)
             del remaining[: len(recorded)]
-    return replace(answers[0], also=answers[1:])
+    return replace(responses[0], also=responses[1:])
 
 
-def _require_matching_seal(form: MaterializationRequest) -> None:
+def _require_matching_seal(request: MaterializationRequest) -> None:
     """Refuse a seal with another version's salt: a permit to read this version would get the other version's key."""
-    if form.seal and form.seal[SECRET_ID_BYTES:] != derive_seal_salt(
-        parse_hex_id(form.start, "start"), form.partition
+    if request.seal and request.seal[SECRET_ID_BYTES:] != derive_seal_salt(
+        parse_hex_id(request.start, "start"), request.partition
     ):
         raise RequestRefusedError(
             "form_invalid",
@@ -152,33 +156,35 @@ def _require_matching_seal(form: MaterializationRequest) -> None:
 
 
 def _get_step_permits_and_asset(
-    forms: Mapping[CoalitionCore, MaterializationRequest | DiscardRequest],
+    requests: Mapping[CoalitionCore, MaterializationRequest | DiscardRequest],
 ) -> tuple[list[PermittedIntent], str]:
-    work_in = {coalition: _look_up_started_work(coalition, form) for coalition, form in forms.items()}
-    step = [(coalition, work.intent, work.permit) for coalition, work in work_in.items()]
-    return step, next(iter(work_in.values())).asset
+    work_by_coalition = {
+        coalition: _look_up_started_work(coalition, request) for coalition, request in requests.items()
+    }
+    step = [(coalition, work.intent, work.permit) for coalition, work in work_by_coalition.items()]
+    return step, next(iter(work_by_coalition.values())).asset
 
 
 def _require_salted_digests(
-    first_forms: Mapping[CoalitionCore, MaterializationRequest],
-    forms: Sequence[MaterializationRequest],
+    first_requests: Mapping[CoalitionCore, MaterializationRequest],
+    requests: Sequence[MaterializationRequest],
     *,
-    repeats: bool,
+    is_retry: bool,
 ) -> None:
     """Refuse new versions of one asset if a digest lacks a required salt: members could confirm a guess at the content.
 
     A salt is required if the asset is sealed, or if partners get it only after an approval of each version. Versions
     that no digest binds pass, and so does a mere retry. `first_forms` has the first version's form in each coalition.
     """
-    if all(form.salted or form.bound_by == "nothing" for form in forms):
+    if all(request.salted or request.bound_by == "nothing" for request in requests):
         return
-    step, asset = _get_step_permits_and_asset(first_forms)
+    step, asset = _get_step_permits_and_asset(first_requests)
     if not needs_salt(step, asset):
         return
     # Other reasons come first, and a request may have been answered before the rule held.
     first_coalition, _, _ = step[0]
-    candidates = _select_recordable_versions(first_coalition, forms, repeats=repeats)
-    if any(candidate.recorded is None for candidate in candidates):
+    candidates = _select_recordable_versions(first_coalition, requests, is_retry=is_retry)
+    if any(candidate.existing_record is None for candidate in candidates):
         raise RequestRefusedError(
             "salt_needed",
             f"{asset} is sealed or covered by each_version, but its digest is not salted, so other members"
@@ -192,18 +198,19 @@ def _require_salted_digests(
 
 
 def _find_deciding_intents(
-    core: CoalitionCore, form: MaterializationRequest | DiscardRequest
+    core: CoalitionCore, request: MaterializationRequest | DiscardRequest
 ) -> LinkedIntents:
     return find_intents_for_output(
-        list_linked_intents(core, parse_hex_id(form.intent, "intent")), resolve_asset_id(core, form.asset)
+        list_linked_intents(core, parse_hex_id(request.intent, "intent")),
+        resolve_asset_id(core, request.asset),
     )
 
 
 def _find_counterpart_starts(
-    core: CoalitionCore, intent: bytes, first: CoalitionCore, form: MaterializationRequest | DiscardRequest
+    core: CoalitionCore, intent: bytes, first: CoalitionCore, request: MaterializationRequest | DiscardRequest
 ) -> list[VerifiedRecord[Start]]:
     """The starts under an intent with the same asset and run as the form's start in `first`. The newest comes first."""
-    first_start = first.holdings.get(parse_hex_id(form.start, "start"), Start)
+    first_start = first.record_set.get(parse_hex_id(request.start, "start"), Start)
     if first_start is None:
         raise RequestRefusedError(
             "start_unknown",
@@ -212,8 +219,8 @@ def _find_counterpart_starts(
             404,
         )
     starts = filter_by_body_type(Start, reversed(list_intent_execution_records(core, intent)))
-    wanted = (first_start.body.asset, first_start.body.run.run)
-    return [start for start in starts if (start.body.asset, start.body.run.run) == wanted]
+    asset_and_run = (first_start.body.asset, first_start.body.run.run)
+    return [start for start in starts if (start.body.asset, start.body.run.run) == asset_and_run]
 
 
 def _find_partition_start_id(starts: Sequence[VerifiedRecord[Start]], partition: str) -> str:
@@ -222,41 +229,41 @@ def _find_partition_start_id(starts: Sequence[VerifiedRecord[Start]], partition:
 
 
 def _record_in_coalition(
-    core: CoalitionCore, forms: Sequence[MaterializationRequest], *, repeats: bool
+    core: CoalitionCore, requests: Sequence[MaterializationRequest], *, is_retry: bool
 ) -> list[MaterializationResponse]:
-    """Record versions until one is refused or their sidecars exceed `SIDECARS_CHARS`. Raises only for the first.
+    """Record versions until one is refused or their sidecars exceed `RESPONSE_SIDECAR_CHARS_MAX`. Raises only for the first.
 
     A version with another asset or permit also ends the list. A new version needs its start, a free slot, and content
     within a permit that is unused for the partition. The permit may have expired, but no record may speak against it.
     """
-    candidates = _select_recordable_versions(core, forms, repeats=repeats)
-    answers: list[MaterializationResponse] = []
+    candidates = _select_recordable_versions(core, requests, is_retry=is_retry)
+    responses: list[MaterializationResponse] = []
     size = longest = 0
     with core.store.open_batch(durable=True):
-        while len(answers) < len(candidates) and size <= SIDECARS_CHARS:
+        while len(responses) < len(candidates) and size <= RESPONSE_SIDECAR_CHARS_MAX:
             # The sidecars of a step are about as long as the first one, which is made alone. Few are longer.
-            room = 1 + (SIDECARS_CHARS - size) // longest if longest else 1
-            batch = candidates[len(answers) :][:room]
+            batch_size = 1 + (RESPONSE_SIDECAR_CHARS_MAX - size) // longest if longest else 1
+            batch = candidates[len(responses) :][:batch_size]
             try:
-                promoted = _commit_versions(core, batch)
+                committed = _commit_versions(core, batch)
             except RequestRefusedError:
-                if answers:
+                if responses:
                     break
                 raise
-            answers += promoted
-            size += sum(len(answer.sidecar) for answer in promoted)
-            longest = max(longest, *(len(answer.sidecar) for answer in promoted))
-            if len(promoted) < len(batch):
+            responses += committed
+            size += sum(len(response.sidecar) for response in committed)
+            longest = max(longest, *(len(response.sidecar) for response in committed))
+            if len(committed) < len(batch):
                 break
     core.notify_requester_of_new_records()
-    return answers
+    return responses
 
 
 def _count_recordable_versions(
-    core: CoalitionCore, forms: Sequence[MaterializationRequest], *, repeats: bool
+    core: CoalitionCore, requests: Sequence[MaterializationRequest], *, is_retry: bool
 ) -> int:
     """Count the versions before the first that would be refused, and store nothing. Raises if there are none."""
-    candidates = _select_recordable_versions(core, forms, repeats=repeats)
+    candidates = _select_recordable_versions(core, requests, is_retry=is_retry)
     for count, candidate in enumerate(candidates):
         try:
             _sign_materialization(core, candidate, "promoted")
@@ -267,27 +274,31 @@ def _count_recordable_versions(
     return len(candidates)
 
 
-def record_counterpart_materializations(core: CoalitionCore, forms: Sequence[MaterializationRequest]) -> None:
+def record_counterpart_materializations(
+    core: CoalitionCore, requests: Sequence[MaterializationRequest]
+) -> None:
     """Record versions that another coalition has recorded. They exist, whatever has happened since their check.
 
     Raises:
         Refused: `start_unknown`, or the content is not permitted.
     """
     with core.store.open_batch(durable=True):
-        _commit_versions(core, [_PendingVersion(form, _look_up_started_work(core, form)) for form in forms])
+        _commit_versions(
+            core, [_PendingVersion(request, _look_up_started_work(core, request)) for request in requests]
+        )
 
 
 @dataclass(frozen=True, slots=True)
 class _PendingVersion:
     """A version to record. `recorded` is its record from an earlier, equal request."""
 
-    form: MaterializationRequest
+    request: MaterializationRequest
     work: _StartedWork
-    recorded: VerifiedRecord[MaterializationRecord] | None = None
+    existing_record: VerifiedRecord[MaterializationRecord] | None = None
 
 
 def _select_recordable_versions(
-    core: CoalitionCore, forms: Sequence[MaterializationRequest], *, repeats: bool
+    core: CoalitionCore, requests: Sequence[MaterializationRequest], *, is_retry: bool
 ) -> list[_PendingVersion]:
     """The versions of a request, up to the first that is refused or has another asset or permit. Nothing is stored.
 
@@ -299,54 +310,54 @@ def _select_recordable_versions(
         Refused: only for the first version: `start_unknown`, `not_permitted`, `permit_used`, `slot_taken`,
             `store_not_sealing`, or as `clear`, such as `adverse_held`.
     """
-    asset, _, permit, intent = _look_up_started_work(core, forms[0])
+    asset, _, permit, intent = _look_up_started_work(core, requests[0])
     if get_execution_mode(intent.header.realm) == "dry_run":
         raise RequestRefusedError(
             "not_permitted", "A dry run cannot commit a version. Its output is verified and then discarded."
         )
-    if get_extract_source(asset) and core.holdings.edition >= Edition.THIRD:
+    if get_extract_source(asset) and core.record_set.edition >= Edition.THIRD:
         raise RequestRefusedError(
             "not_permitted", f"{asset} is a temporary query extract and cannot be recorded as a version."
         )
     needs_seal = any(
         output.group.asset == asset for output in list_outputs_to_seal(core, intent.body, permit.body)
     )
-    under_permit = core.holdings.list_permit_records(permit.id)
-    filled = get_committed_partitions(under_permit, permit.id, asset)
-    promoted = _filter_own_materializations(core, under_permit, "promoted") if repeats else ()
-    by_start = {(record.body.start, record.body.partition): record for record in promoted}
+    permit_records = core.record_set.list_permit_records(permit.id)
+    written_partitions = get_committed_partitions(permit_records, permit.id, asset)
+    committed = _filter_own_materializations(core, permit_records, "promoted") if is_retry else ()
+    by_start = {(record.body.start, record.body.partition): record for record in committed}
     candidates: list[_PendingVersion] = []
     # No record of others arrives during this call, so one clearance serves all versions.
-    is_cleared = False
-    for form in forms:
+    is_access_checked = False
+    for request in requests:
         try:
-            work = _look_up_started_work(core, form)
+            work = _look_up_started_work(core, request)
             if (work.asset, work.permit.id) != (asset, permit.id):
                 break
-            recorded = by_start.get((work.start.id, form.partition))
-            if recorded is None or not _is_same_version(form, recorded.body):
+            recorded = by_start.get((work.start.id, request.partition))
+            if recorded is None or not _is_same_version(request, recorded.body):
                 recorded = None
-                if form.partition in filled:
+                if request.partition in written_partitions:
                     raise RequestRefusedError(
                         "permit_used", "This permit was already used to write this output."
                     )
-                require_version_slot_free(core, intent, asset, form.partition)
-                if needs_seal and not form.seal:
+                require_version_slot_free(core, intent, asset, request.partition)
+                if needs_seal and not request.seal:
                     raise RequestRefusedError(
                         "store_not_sealing",
                         f"The policy requires {asset} to be sealed, but this version is unencrypted.",
                     )
-                if not is_cleared:
+                if not is_access_checked:
                     authorize_access(
                         AccessRequest("finish", core, permits=[CoalitionPermit(core, intent, permit)])
                     )
-                    is_cleared = True
+                    is_access_checked = True
         except RequestRefusedError:
             if candidates:
                 break
             raise
-        candidates.append(_PendingVersion(form, work, recorded))
-        filled.add(form.partition)
+        candidates.append(_PendingVersion(request, work, recorded))
+        written_partitions.add(request.partition)
     return candidates
 
 
@@ -361,9 +372,15 @@ def _filter_own_materializations(
     return [version for version in own if version.header.outcome == outcome]
 
 
-def _is_same_version(form: MaterializationRequest | DiscardRequest, version: MaterializationRecord) -> bool:
+def _is_same_version(
+    request: MaterializationRequest | DiscardRequest, version: MaterializationRecord
+) -> bool:
     content = version.content
-    return (version.partition, content.digest.hex(), content.size) == (form.partition, form.digest, form.size)
+    return (version.partition, content.digest.hex(), content.size) == (
+        request.partition,
+        request.digest,
+        request.size,
+    )
 
 
 def _commit_versions(
@@ -374,13 +391,13 @@ def _commit_versions(
     The node also notes what was withheld, but keeps no values of data that are sealed or made from sealed data.
 
     Raises:
-        Refused: as `_sign_actuation`, only for the first version; `actuation_unwritable` if any record is rejected.
+        Refused: as `_sign_materialization`, only for the first version; `actuation_unwritable` if any record is rejected.
     """
     ids: list[bytes] = []
-    written: list[SignedRecord] = []
+    new_records: list[SignedRecord] = []
     for candidate in candidates:
-        if candidate.recorded is not None:
-            ids.append(candidate.recorded.id)
+        if candidate.existing_record is not None:
+            ids.append(candidate.existing_record.id)
             continue
         try:
             record = _sign_materialization(core, candidate, "promoted")
@@ -389,8 +406,8 @@ def _commit_versions(
                 break
             raise
         ids.append(record.id)
-        written.append(record)
-    rejected = core.admit_records(written, own=True, durable=True, tell=False).rejected
+        new_records.append(record)
+    rejected = core.admit_records(new_records, own=True, durable=True, notify=False).rejected
     if rejected:
         raise RequestRefusedError("actuation_unwritable", describe_validation_error(rejected[0][1]), 422)
     core.store.save_withheld(
@@ -401,11 +418,11 @@ def _commit_versions(
             column=entry.column,
             rows=entry.rows,
             values=() if entry.values and _has_sealed_data(core, candidate) else tuple(entry.values),
-            partition=candidate.form.partition,
+            partition=candidate.request.partition,
         )
         for candidate in candidates[: len(ids)]
-        if candidate.recorded is None
-        for entry in candidate.form.withheld
+        if candidate.existing_record is None
+        for entry in candidate.request.withheld
     )
     return [
         MaterializationResponse(actuation=version_id.hex(), sidecar=build_sidecar(core, version_id, own=True))
@@ -419,10 +436,12 @@ def _has_sealed_data(core: CoalitionCore, candidate: _PendingVersion) -> bool:
     inputs = iter_permitted_inputs(
         core, intent, (output for output in classes if output.group.asset == asset)
     )
-    return bool(candidate.form.seal) or any(is_sealed(coalition, version) for coalition, version in inputs)
+    return bool(candidate.request.seal) or any(is_sealed(coalition, version) for coalition, version in inputs)
 
 
-def record_discard(core: CoalitionCore, form: DiscardRequest, *, repeats: bool = False) -> DiscardResponse:
+def record_discard(
+    core: CoalitionCore, request: DiscardRequest, *, is_retry: bool = False
+) -> DiscardResponse:
     """Record in each deciding coalition what was staged under a start, and why it is not promoted. Nobody may read it.
 
     The permit must list the partition and have no promoted version of it, but need not be in force. If the output or
@@ -434,31 +453,36 @@ def record_discard(core: CoalitionCore, form: DiscardRequest, *, repeats: bool =
     Raises:
         Refused: `start_unknown`, `not_permitted`, `permit_used`, `actuation_unwritable`, `governance_missing`.
     """
-    (first, first_intent), *others = _find_deciding_intents(core, form)
-    forms = {first: replace(form, intent=first_intent.hex())}
+    (first, first_intent), *others = _find_deciding_intents(core, request)
+    requests = {first: replace(request, intent=first_intent.hex())}
     for coalition, intent in others:
         start_id = _find_partition_start_id(
-            _find_counterpart_starts(coalition, intent, first, form), form.partition
+            _find_counterpart_starts(coalition, intent, first, request), request.partition
         )
-        forms[coalition] = replace(form, intent=intent.hex(), start=start_id)
-    if salted := should_hide_discarded_digest(*_get_step_permits_and_asset(forms)):
+        requests[coalition] = replace(request, intent=intent.hex(), start=start_id)
+    if salted := should_hide_discarded_digest(*_get_step_permits_and_asset(requests)):
         # Nobody needs this salt again. It is derived, so that a repeated request gets the same records.
         salt = hmac.digest(
-            first.identity.author.salt_key, encode(["discard", form.start, form.partition]), "sha256"
+            first.identity.signing_identity.salt_key,
+            encode(["discard", request.start, request.partition]),
+            "sha256",
         )
-        digest = salted_digest(parse_hex_id(form.digest, "digest").hex(), salt)
-        forms = {coalition: replace(request, digest=digest) for coalition, request in forms.items()}
+        digest = salted_digest(parse_hex_id(request.digest, "digest").hex(), salt)
+        requests = {
+            coalition: replace(coalition_request, digest=digest)
+            for coalition, coalition_request in requests.items()
+        }
     records = {
-        coalition: _sign_discard_records(coalition, request, repeats=repeats, salted=salted)
-        for coalition, request in forms.items()
+        coalition: _sign_discard_records(coalition, coalition_request, is_retry=is_retry, salted=salted)
+        for coalition, coalition_request in requests.items()
     }
-    answers = [_store_discard(coalition, *signed) for coalition, signed in records.items()]
-    return answers[0]
+    responses = [_store_discard(coalition, *signed) for coalition, signed in records.items()]
+    return responses[0]
 
 
-def record_counterpart_discard(core: CoalitionCore, form: DiscardRequest, *, salted: bool) -> None:
+def record_counterpart_discard(core: CoalitionCore, request: DiscardRequest, *, salted: bool) -> None:
     """Record in one coalition a discard that another one has recorded. Raises: Refused: as `discard`."""
-    _store_discard(core, *_sign_discard_records(core, form, repeats=False, salted=salted))
+    _store_discard(core, *_sign_discard_records(core, request, is_retry=False, salted=salted))
 
 
 def _store_discard(core: CoalitionCore, staged: SignedRecord, verification: SignedRecord) -> DiscardResponse:
@@ -471,50 +495,52 @@ def _store_discard(core: CoalitionCore, staged: SignedRecord, verification: Sign
 
 
 def _sign_discard_records(
-    core: CoalitionCore, form: DiscardRequest, *, repeats: bool, salted: bool
+    core: CoalitionCore, request: DiscardRequest, *, is_retry: bool, salted: bool
 ) -> tuple[SignedRecord, SignedRecord]:
     """Sign a staged version and the verdict on it, and store neither. With `repeats`, an earlier pair is reused.
 
     Raises:
         Refused: as `discard`; `permit_used` if the partition was promoted under this permit, even on a retry.
     """
-    asset, started, permit, _ = work = _look_up_started_work(core, form)
-    if form.partition in get_committed_partitions(
-        core.holdings.list_permit_records(permit.id), permit.id, asset
+    asset, started, permit, _ = work = _look_up_started_work(core, request)
+    if request.partition in get_committed_partitions(
+        core.record_set.list_permit_records(permit.id), permit.id, asset
     ):
         raise RequestRefusedError("permit_used", "This permit was already used to write this output.")
-    if repeats:
+    if is_retry:
         for version in _filter_own_materializations(
-            core, core.holdings.list_permit_records(permit.id), "staged"
+            core, core.record_set.list_permit_records(permit.id), "staged"
         ):
-            if version.body.start != started.id or not _is_same_version(form, version.body):
+            if version.body.start != started.id or not _is_same_version(request, version.body):
                 continue
-            if verdicts := list_writer_verifications(core, version):
-                return version.record, verdicts[0].record
+            if verifications := list_writer_verifications(core, version):
+                return version.record, verifications[0].record
     content = MaterializationRequest(
-        form.intent,
-        form.start,
-        form.asset,
-        form.digest,
-        form.size,
-        form.media_type,
-        form.partition,
-        form.rows,
+        request.intent,
+        request.start,
+        request.asset,
+        request.digest,
+        request.size,
+        request.media_type,
+        request.partition,
+        request.rows,
         salted=salted,
     )
     staged = _sign_materialization(core, _PendingVersion(content, work), "staged")
-    checks = tuple(convert_reason_to_cause(term) for term in form.causes[:CHECKS_MAX])
+    checks = tuple(convert_reason_to_cause(reason) for reason in request.causes[:CHECKS_MAX])
     try:
-        return staged, sign_verification(core, staged, checks, "passed" if form.passed else "failed")
+        return staged, sign_verification(core, staged, checks, "passed" if request.passed else "failed")
     except (LocalProtocolError, DecodeError) as exc:
         raise RequestRefusedError("actuation_unwritable", describe_validation_error(exc), 422) from exc
 
 
-def _look_up_started_work(core: CoalitionCore, form: MaterializationRequest | DiscardRequest) -> _StartedWork:
+def _look_up_started_work(
+    core: CoalitionCore, request: MaterializationRequest | DiscardRequest
+) -> _StartedWork:
     """Look up a form's start. Refuse with `start_unknown` unless it is for the form's intent, asset and partition."""
-    intent_id = parse_hex_id(form.intent, "intent")
-    asset = resolve_asset_id(core, form.asset)
-    started = core.holdings.get(parse_hex_id(form.start, "start"), Start)
+    intent_id = parse_hex_id(request.intent, "intent")
+    asset = resolve_asset_id(core, request.asset)
+    started = core.record_set.get(parse_hex_id(request.start, "start"), Start)
     if started is None or started.body.intent != intent_id:
         raise RequestRefusedError(
             "start_unknown",
@@ -522,8 +548,8 @@ def _look_up_started_work(core: CoalitionCore, form: MaterializationRequest | Di
             " begins work on an output.",
             404,
         )
-    permit = core.holdings.get(started.body.permit, Permit)
-    intent = core.holdings.get(intent_id, Intent)
+    permit = core.record_set.get(started.body.permit, Permit)
+    intent = core.record_set.get(intent_id, Intent)
     if permit is None or intent is None or started.body.asset != asset:
         raise RequestRefusedError(
             "start_unknown",
@@ -531,7 +557,7 @@ def _look_up_started_work(core: CoalitionCore, form: MaterializationRequest | Di
             " node it was starting.",
             409,
         )
-    if not started.body.covers(form.partition):
+    if not started.body.covers(request.partition):
         raise RequestRefusedError(
             "start_unknown",
             "The start record is for a different partition. A step can record only the partitions that it"
@@ -549,59 +575,62 @@ def _sign_materialization(core: CoalitionCore, candidate: _PendingVersion, outco
             malformed. Only if promoted: `column_not_permitted`, `output_unsigned` (the attested process has not
             signed it), `older_rows_classed` (rows of earlier runs would lose a data class).
     """
-    form, (asset, started, permit, intent) = candidate.form, candidate.work
-    permitted = next(iter_permitted_partitions(intent.body, permit.body, asset, form.partition), None)
+    request, (asset, started, permit, intent) = candidate.request, candidate.work
+    permitted = next(iter_permitted_partitions(intent.body, permit.body, asset, request.partition), None)
     if permitted is None:
         raise RequestRefusedError(
-            "not_permitted", f"The permit does not cover {asset} {form.partition}".rstrip() + "."
+            "not_permitted", f"The permit does not cover {asset} {request.partition}".rstrip() + "."
         )
-    slot, claim = permitted.item, permitted.claim
+    item, claim = permitted.item, permitted.claim
     body = MaterializationRecord(
         salt=NO_SALT,
         intent=intent.id,
         permit=permit.id,
         start=started.id,
         asset=asset,
-        generation=slot.generation,
+        generation=item.generation,
         attempt=started.body.attempt,
         content=Content(
-            digest=parse_hex_id(form.digest, "digest"),
-            size=form.size,
-            media_type=form.media_type,
-            rows=form.rows,
-            columns=tuple(map(escape_column_name, form.columns)),
-            bound_by=_get_digest_binding(core, form),
-            salted=form.salted,
+            digest=parse_hex_id(request.digest, "digest"),
+            size=request.size,
+            media_type=request.media_type,
+            rows=request.rows,
+            columns=tuple(map(escape_column_name, request.columns)),
+            bound_by=_get_digest_binding(core, request),
+            salted=request.salted,
         ),
         metering=Metering(
-            authority=intent.body.credential, rows=form.rows, bytes=form.size, duration_ms=form.duration_ms
+            authority=intent.body.credential,
+            rows=request.rows,
+            bytes=request.size,
+            duration_ms=request.duration_ms,
         ),
         inputs=tuple(
             sorted({*permitted.get_input_ids(), *_iter_parent_version_ids(core, permit.id, permitted)})
         ),
-        partition=form.partition,
-        previous=slot.previous,
-        subjects=parse_hex_id(form.subjects, "subjects") if form.subjects else None,
-        pseudonym_keys=tuple(form.pseudonym_keys),
-        signature=form.signature if claim.state.context_key else b"",
-        seal=form.seal or None,
+        partition=request.partition,
+        previous=item.previous,
+        subjects=parse_hex_id(request.subjects, "subjects") if request.subjects else None,
+        pseudonym_keys=tuple(request.pseudonym_keys),
+        signature=request.signature if claim.state.context_key else b"",
+        seal=request.seal or None,
     )
-    if form.shared_digest and not claim.state.context_key:
+    if request.shared_digest and not claim.state.context_key:
         # An attested process signs only the content, and a reader must get nothing else under its tier.
-        shared = SharedFile(parse_hex_id(form.shared_digest, "shared_digest"), form.shared_size)
+        shared = SharedFile(parse_hex_id(request.shared_digest, "shared_digest"), request.shared_size)
         body = msgspec.structs.replace(body, shared=shared)
     if outcome == "promoted":
         require_version_within_permit(body, permitted)
-        body = _add_withheld_columns(core, body, permitted, form.columns_withheld)
-        _require_classes_preserved(core, body, permitted, form.older_columns)
-    if (exceeded := find_limit_violation(body, core.holdings.edition)) is not None:
+        body = _add_withheld_columns(core, body, permitted, request.columns_withheld)
+        _require_classes_preserved(core, body, permitted, request.older_columns)
+    if (exceeded := find_limit_violation(body, core.record_set.edition)) is not None:
         message = (
             f"The record exceeds the coalition's limits: `{exceeded.what}` is {exceeded.count}, but the"
-            f" maximum is {exceeded.most}."
+            f" maximum is {exceeded.limit}."
         )
         raise RequestRefusedError("actuation_unwritable", message, 422)
     try:
-        return core.identity.author.create_record(
+        return core.identity.signing_identity.create_record(
             "actuation",
             body,
             core.clock.now(),
@@ -621,7 +650,7 @@ def _add_withheld_columns(
     withheld: Sequence[str] | None,
 ) -> MaterializationRecord:
     """A record that also says which columns the step's table had, if a restricted step has reported that."""
-    if withheld is None or core.holdings.edition < Edition.SIXTH:
+    if withheld is None or core.record_set.edition < Edition.SIXTH:
         return body
     if not withheld and permitted.claim.mode is OutcomeKind.EXECUTE:
         return body
@@ -633,24 +662,33 @@ def _add_withheld_columns(
 
 
 def _require_classes_preserved(
-    core: CoalitionCore, body: MaterializationRecord, permitted: PermittedPartition, older: Sequence[str]
+    core: CoalitionCore,
+    body: MaterializationRecord,
+    permitted: PermittedPartition,
+    retained_columns: Sequence[str],
 ) -> None:
     """Refuse a version if a column that keeps rows of earlier runs (`older`) loses a class of the previous version.
 
     Those rows would escape the class's rules. Columns that the policy lists are exempt: the policy sets their classes.
     """
-    before = core.holdings.get(body.previous if older else None, MaterializationRecord)
-    governance = core.holdings.get_governance()
-    if before is None or before.header.governance is None or governance is None:
+    previous_version = core.record_set.get(body.previous if retained_columns else None, MaterializationRecord)
+    governance = core.record_set.get_governance()
+    if previous_version is None or previous_version.header.governance is None or governance is None:
         return
     listed = {
         compute_column_key(column.name)
         for rule in governance.list_asset_rules(body.asset)
         for column in rule.columns
     }
-    names = [name for name in map(escape_column_name, older) if compute_column_key(name) not in listed]
-    new_labels = get_column_labels(governance, permitted.claim.state.column_classes, names, of=body.asset)
-    old_labels = get_column_labels(governance, before.header.governance.column_classes, names, of=body.asset)
+    names = [
+        name for name in map(escape_column_name, retained_columns) if compute_column_key(name) not in listed
+    ]
+    new_labels = get_column_labels(
+        governance, permitted.claim.state.column_classes, names, state_asset=body.asset
+    )
+    old_labels = get_column_labels(
+        governance, previous_version.header.governance.column_classes, names, state_asset=body.asset
+    )
     for name, labels in old_labels.items():
         lost = {data_class for data_class, _ in labels} - {data_class for data_class, _ in new_labels[name]}
         if lost:
@@ -671,16 +709,16 @@ def _iter_parent_version_ids(
     parents, partition = {child.intent.classes[i].asset for i in child.group.parents}, child.item.partition
     if not parents:
         return
-    for version in filter_by_body_type(MaterializationRecord, core.holdings.list_permit_records(permit)):
+    for version in filter_by_body_type(MaterializationRecord, core.record_set.list_permit_records(permit)):
         partition_fits = not partition or version.body.partition in ("", partition)
         if version.body.asset in parents and partition_fits and version.header.outcome == "promoted":
             yield version.id
 
 
 def _get_digest_binding(
-    core: CoalitionCore, form: MaterializationRequest
+    core: CoalitionCore, request: MaterializationRequest
 ) -> Literal["nothing", "table", "value"] | None:
     """The value for the record. Under the first edition the field does not exist, and the media type says the same."""
-    if core.holdings.edition is Edition.FIRST and form.bound_by != "nothing":
+    if core.record_set.edition is Edition.FIRST and request.bound_by != "nothing":
         return None
-    return form.bound_by or None
+    return request.bound_by or None

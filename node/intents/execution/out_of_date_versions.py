@@ -22,11 +22,11 @@ from comity.node.derived_state.versions import (
 from comity.protocol.bodies.execution import Observation, Verification
 from comity.protocol.serialization.verified import AnyRecord
 
-PAGE: Final = 200
+PAGE_SIZE: Final = 200
 """Versions of one answer: some tenths of a second of the worker's thread."""
 DELETIONS_MAX: Final = 8
 """Records about one version and place. Files can come back from a backup, but all members keep each record for ever."""
-MISSING_S: Final = 10.0
+FETCH_MISSING_S: Final = 10.0
 """How long versions of partners are fetched at a time. The rest comes a minute later."""
 
 _WITHOUT_COPIES: Final = WeakKeyDictionary[CoalitionCore, set[bytes]]()
@@ -34,33 +34,33 @@ _WITHOUT_COPIES: Final = WeakKeyDictionary[CoalitionCore, set[bytes]]()
 
 
 def compute_out_of_date_page(
-    core: CoalitionCore, place: str, after: str
+    core: CoalitionCore, location: str, after: str
 ) -> Iterator[list[OutOfDateVersion] | None]:
     """A page of the own versions that are out of date, by id. Yields None so that other work gets its turn.
 
     For the exchange, these are only the versions that may have a copy whose deletion is not on record.
     """
     page: list[OutOfDateVersion] = []
-    coalition_of = {
+    coalition_by_version = {
         version_id: coalition
         for coalition in core.coalitions
         for report in _iter_out_of_date_reports(coalition)
         for version_id in report.header.subject
-        if place != EXCHANGE or version_id not in _WITHOUT_COPIES.get(coalition, ())
+        if location != EXCHANGE or version_id not in _WITHOUT_COPIES.get(coalition, ())
     }
-    remaining = sorted(version_id for version_id in coalition_of if version_id.hex() > after)
+    remaining = sorted(version_id for version_id in coalition_by_version if version_id.hex() > after)
     for number, version_id in enumerate(remaining, 1):
-        if old := describe_out_of_date_version(coalition_of[version_id], version_id, place):
+        if old := describe_out_of_date_version(coalition_by_version[version_id], version_id, location):
             page.append(old)
-        if len(page) == PAGE:
+        if len(page) == PAGE_SIZE:
             break
-        if number % PAGE == 0:
+        if number % PAGE_SIZE == 0:
             yield None
     yield page
 
 
 def _iter_out_of_date_reports(core: CoalitionCore) -> Iterator[AnyRecord]:
-    reports = (*core.holdings.list_by_type(Verification), *core.holdings.list_by_type(Observation))
+    reports = (*core.record_set.list_by_type(Verification), *core.record_set.list_by_type(Observation))
     return (report for report in reports if is_out_of_date_report(report.body))
 
 
@@ -74,41 +74,55 @@ def get_last_withdrawal_time(core: CoalitionCore) -> int:
 
 def find_missing_out_of_date_versions(core: CoalitionCore, present: set[bytes]) -> tuple[bytes, ...]:
     """The versions that partners have marked as out of date, and that this node lacks. Adds the others to `present`."""
-    marks = (mark for mark in core.holdings.list_by_type(Observation) if mark.member != core.identity.member)
-    marked = {
-        version_id for mark in marks if is_out_of_date_report(mark.body) for version_id in mark.header.subject
+    reports = (
+        report
+        for report in core.record_set.list_by_type(Observation)
+        if report.member != core.identity.member
+    )
+    reported = {
+        version_id
+        for report in reports
+        if is_out_of_date_report(report.body)
+        for version_id in report.header.subject
     }
-    present.update(version_id for version_id in marked - present if core.holdings.get(version_id) is not None)
-    return tuple(sorted(marked - present))
+    present.update(
+        version_id for version_id in reported - present if core.record_set.get(version_id) is not None
+    )
+    return tuple(sorted(reported - present))
 
 
 def describe_out_of_date_version(
-    core: CoalitionCore, version_id: bytes, place: str
+    core: CoalitionCore, version_id: bytes, location: str
 ) -> OutOfDateVersion | None:
     """Describe an own version that is out of date, for a store that may have to delete it; None for any other.
 
     For the exchange it is also None if the node knows that it made no copy, or if the copy's deletion is on record.
     """
-    is_deleted = bool(list_deletion_records(core.holdings, version_id, core.identity.member, place))
-    if is_deleted and place == EXCHANGE:
+    is_deleted = bool(list_deletion_records(core.record_set, version_id, core.identity.member, location))
+    if is_deleted and location == EXCHANGE:
         return None
-    if not is_version_out_of_date(core.holdings, version_id, core.clock.now()):
+    if not is_version_out_of_date(core.record_set, version_id, core.clock.now()):
         return None
     version = get_version_record(core, version_id)
     body, is_own = version.body, version.member == core.identity.member
-    twins = list_records_across_coalitions(core, version) if is_own else ()
-    in_exchanges = (list_copy_recipients(holder.holdings, twin, in_exchange=True) for holder, twin in twins)
-    copied = tuple(sorted(set[str]().union(*in_exchanges)))
+    counterparts = list_records_across_coalitions(core, version) if is_own else ()
+    in_exchanges = (
+        list_copy_recipients(owning_coalition.record_set, counterpart, in_exchange=True)
+        for owning_coalition, counterpart in counterparts
+    )
+    copy_recipients = tuple(sorted(set[str]().union(*in_exchanges)))
     # A restore may have lost the record of a copy.
-    is_restored = any(not restore.is_before_record(version.record) for restore in core.restored.read())
-    may_have_copy = bool(copied) or is_restored
-    if not is_own or (place == EXCHANGE and not may_have_copy):
+    is_restored = any(
+        not restore.is_before_record(version.record) for restore in core.restore_state.read_restores()
+    )
+    may_have_copy = bool(copy_recipients) or is_restored
+    if not is_own or (location == EXCHANGE and not may_have_copy):
         _WITHOUT_COPIES.setdefault(core, set()).add(version_id)
         return None
     is_governed = any(
         is_asset_governed(coalition, body.asset) for coalition in core.coalitions.list_active_cores()
     )
-    may_be_replaced = place != EXCHANGE and (not is_governed or was_in_audit_mode(core, version))
+    may_be_replaced = location != EXCHANGE and (not is_governed or was_in_audit_mode(core, version))
     digest = body.content.digest.hex()
     return OutOfDateVersion(
         body.asset,
@@ -118,33 +132,40 @@ def describe_out_of_date_version(
         digest,
         is_deleted,
         may_be_replaced,
-        copied,
+        copy_recipients,
         body.content.media_type,
     )
 
 
-def record_deletion(core: CoalitionCore, form: DeletionRequest) -> DeletionResponse:
+def record_deletion(core: CoalitionCore, request: DeletionRequest) -> DeletionResponse:
     """Sign a deletion in each coalition of a version: once for a place, or up to `DELETIONS_MAX` times if files went.
 
     Raises:
         Refused: `not_found`; `form_invalid`: the version is a partner's, or is not out of date.
     """
-    version_id, now = parse_hex_id(form.actuation, "actuation"), core.clock.now()
+    version_id, now = parse_hex_id(request.actuation, "actuation"), core.clock.now()
     core = core.coalitions.find_core_with_record(version_id, core)
     version = get_version_record(core, version_id)
-    if version.member != core.identity.member or not is_version_out_of_date(core.holdings, version_id, now):
+    if version.member != core.identity.member or not is_version_out_of_date(core.record_set, version_id, now):
         raise RequestRefusedError(
             "form_invalid",
             "Cannot record the deletion. The request field `actuation` must be an out-of-date version"
             " written by your organization.",
             422,
         )
-    signed: list[str] = []
-    records_max = DELETIONS_MAX if form.files else 1
+    record_ids: list[str] = []
+    records_max = DELETIONS_MAX if request.files else 1
     # The version that stores ask about comes last, so that they ask again if the node stops in between.
-    for coalition, twin in (*core.coalitions.find_counterpart_records(core, version), (core, version)):
-        if len(list_deletion_records(coalition.holdings, twin.id, twin.member, form.place)) < records_max:
-            record = sign_deletion_record(coalition.identity.author, twin.id, form.place, form.files, now)
+    for coalition, counterpart in (*core.coalitions.find_counterpart_records(core, version), (core, version)):
+        if (
+            len(
+                list_deletion_records(coalition.record_set, counterpart.id, counterpart.member, request.place)
+            )
+            < records_max
+        ):
+            record = sign_deletion_record(
+                coalition.identity.signing_identity, counterpart.id, request.place, request.files, now
+            )
             coalition.publish([record])
-            signed.append(record.id.hex())
-    return DeletionResponse(signed)
+            record_ids.append(record.id.hex())
+    return DeletionResponse(record_ids)

@@ -17,7 +17,7 @@ from comity.node.client.step_schemas import StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents
 from comity.node.derived_state.assets import require_governance
-from comity.node.derived_state.step_responses import PERMITTED
+from comity.node.derived_state.step_responses import PERMITTED_OUTCOMES
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting.filter_lists import (
     find_filter_list_version,
@@ -30,7 +30,7 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.decision_inputs.value_obligations import (
-    LISTS,
+    LIST_FILTERS,
     OWN,
     PSEUDONYM,
     SHARED,
@@ -40,7 +40,7 @@ from comity.protocol.decision_inputs.value_obligations import (
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.verified import VerifiedRecord
 
-_SHARES: Final = re.compile(r"key\s*=\s*\W{0,2}shared")
+_SHARED_KEY_PATTERN: Final = re.compile(r"key\s*=\s*\W{0,2}shared")
 
 
 def build_permit_values(core: CoalitionCore, home: NodeDirectory, intent: bytes) -> PermitValues:
@@ -50,21 +50,35 @@ def build_permit_values(core: CoalitionCore, home: NodeDirectory, intent: bytes)
     is an error, unless only extracts need it and their tables have such pseudonyms already.
 
     Raises:
-        Refused: as `clear` and `StepValues.earlier`; `not_permitted`, `key_not_shared`, `list_unusable`;
+        Refused: as `clear` and `InputMaskingAnalyzer.find_upstream_masking`; `not_permitted`, `key_not_shared`, `list_unusable`;
             `crossing_not_possible`: a list has a withdrawal period, which a coalition's edition cannot enforce.
     """
     core = core.coalitions.find_core_with_record(intent, core)
-    answer, intent_record = decisions.resolve_step_decision(core, intent), core.holdings.get(intent, Intent)
-    if answer.outcome not in PERMITTED or intent_record is None:
+    response, intent_record = (
+        decisions.resolve_step_decision(core, intent),
+        core.record_set.get(intent, Intent),
+    )
+    if response.outcome not in PERMITTED_OUTCOMES or intent_record is None:
         raise RequestRefusedError("not_permitted", "The intent has no permit.")
-    terms = [term for output in answer.outputs for term in output.obligations]
-    kinds = {str(term.parameters.get("key", OWN)) for term in terms if term.code == PSEUDONYM}
-    lists = {str(term.parameters.get("list")) for term in terms if term.code in LISTS}
-    if any(get_grace_period_days(term.code, term.parameters) is not None for term in terms):
+    obligations = [obligation for output in response.outputs for obligation in output.obligations]
+    kinds = {
+        str(obligation.parameters.get("key", OWN))
+        for obligation in obligations
+        if obligation.code == PSEUDONYM
+    }
+    lists = {
+        str(obligation.parameters.get("list"))
+        for obligation in obligations
+        if obligation.code in LIST_FILTERS
+    }
+    if any(
+        get_grace_period_days(obligation.code, obligation.parameters) is not None
+        for obligation in obligations
+    ):
         for coalition, _ in list_linked_intents(core, intent):
             require_withdrawal_period_support(coalition)
     # An answer without keys and lists only says what was replaced in the inputs.
-    cleared = (
+    grant = (
         authorize_access(AccessRequest("values", core, permits=list_step_permits(core, intent)))
         if kinds or lists
         else None
@@ -78,32 +92,39 @@ def build_permit_values(core: CoalitionCore, home: NodeDirectory, intent: bytes)
             return compute_pseudonym_key_id(_derive_pseudonym_key(core, home, intent_record, kind)).hex()
         return ""
 
-    step = InputMaskingAnalyzer(core, intent_record, answer, get_key_id)
+    step = InputMaskingAnalyzer(core, intent_record, response, get_key_id)
     values = PermitValues({}, {}, *step.find_upstream_masking())
-    if cleared is None:
+    if grant is None:
         return values
     for kind in sorted(kinds):
-        if get_key_id(kind) or not _has_pseudonyms_already(values, answer, kind):
-            values.keys[kind] = _get_authorized_pseudonym_key(cleared, home, intent_record, kind)
+        if get_key_id(kind) or not _has_pseudonyms_already(values, response, kind):
+            values.keys[kind] = _get_authorized_pseudonym_key(grant, home, intent_record, kind)
     for name in sorted(lists):
-        leaves_out = any((term.code, term.parameters.get("list")) == (WITHOUT_LISTED, name) for term in terms)
+        is_exclusion_list = any(
+            (obligation.code, obligation.parameters.get("list")) == (WITHOUT_LISTED, name)
+            for obligation in obligations
+        )
         values.lists[name] = _load_filter_list_values(
-            cleared, home, step, intent, name, in_any_spelling=leaves_out
+            grant, home, step, intent, name, in_any_spelling=is_exclusion_list
         )
     return values
 
 
 def _get_authorized_pseudonym_key(
-    cleared: AccessGrant[Literal["values"]], home: NodeDirectory, intent: VerifiedRecord[Intent], kind: str
+    grant: AccessGrant[Literal["values"]], home: NodeDirectory, intent: VerifiedRecord[Intent], kind: str
 ) -> bytes:
     """A key that leaves the node, which needs clearance. The id of a key does not."""
-    return _derive_pseudonym_key(cleared.request.core, home, intent, kind)
+    return _derive_pseudonym_key(grant.request.core, home, intent, kind)
 
 
-def _has_pseudonyms_already(values: PermitValues, answer: StepResponse, kind: str) -> bool:
+def _has_pseudonyms_already(values: PermitValues, response: StepResponse, kind: str) -> bool:
     """Whether only extracts ask for a kind of key, and their tables have such pseudonyms already."""
-    for output in answer.outputs:
-        kinds = (term.parameters.get("key", OWN) for term in output.obligations if term.code == PSEUDONYM)
+    for output in response.outputs:
+        kinds = (
+            obligation.parameters.get("key", OWN)
+            for obligation in output.obligations
+            if obligation.code == PSEUDONYM
+        )
         if kind not in kinds:
             continue
         if not get_extract_source(output.asset):
@@ -134,12 +155,12 @@ def _resolve_shared_key(core: CoalitionCore, home: NodeDirectory, intent: Verifi
     A coalition may use the key of a coalition that it has succeeded.
     """
     purpose = intent.body.purpose
-    deciding = [coalition for coalition, _ in list_linked_intents(core, intent.id)]
-    partners = [coalition for coalition in deciding if not coalition.is_sole_member]
-    asking = [coalition for coalition in partners if _requires_shared_key(coalition)]
+    coalitions = [coalition for coalition, _ in list_linked_intents(core, intent.id)]
+    partners = [coalition for coalition in coalitions if not coalition.is_sole_member]
+    requiring_key = [coalition for coalition in partners if _requires_shared_key(coalition)]
     keys = {
         coalition: data_keys.load_shared_key(home, purpose, _iter_coalition_and_predecessor_ids(coalition))
-        for coalition in asking or partners or deciding
+        for coalition in requiring_key or partners or coalitions
     }
     if not partners:
         keys = {coalition: key or data_keys.load_shared_key(home, purpose) for coalition, key in keys.items()}
@@ -166,7 +187,9 @@ def _resolve_shared_key(core: CoalitionCore, home: NodeDirectory, intent: Verifi
 
 
 def _requires_shared_key(core: CoalitionCore) -> bool:
-    return any(_SHARES.search(bundle.policy.rules) for bundle in require_governance(core).bundles)
+    return any(
+        _SHARED_KEY_PATTERN.search(bundle.policy.rules) for bundle in require_governance(core).policies
+    )
 
 
 def _iter_coalition_and_predecessor_ids(core: CoalitionCore) -> Iterator[bytes]:
@@ -177,7 +200,7 @@ def _iter_coalition_and_predecessor_ids(core: CoalitionCore) -> Iterator[bytes]:
 
 
 def _load_filter_list_values(
-    cleared: AccessGrant[Literal["values"]],
+    grant: AccessGrant[Literal["values"]],
     home: NodeDirectory,
     step: InputMaskingAnalyzer,
     intent: bytes,
@@ -186,7 +209,7 @@ def _load_filter_list_values(
     in_any_spelling: bool,
 ) -> FilterListValues:
     """The hashed people in a list. Refuses (`list_unusable`) unless the step reads a version with a readable index."""
-    list_version = find_filter_list_version(cleared.request.core, intent, name)
+    list_version = find_filter_list_version(grant.request.core, intent, name)
     if list_version is None:
         hint = (
             "A list must be an unpartitioned, governed asset that your organization materializes in a"
@@ -213,7 +236,7 @@ def _load_filter_list_values(
             hint,
         )
     try:
-        listed = subject_indexes.load_filter_list_values(home, index, in_any_spelling=in_any_spelling)
+        listed = subject_indexes.load_filter_list_values(home, index, match_any_spelling=in_any_spelling)
     except ConfigError as exc:
         raise RequestRefusedError(
             "list_unusable", f"The list {name} cannot be used and must be materialized again: {exc}", 409

@@ -22,9 +22,9 @@ from comity.protocol.bodies.execution import Intent, Permit, VoteRequest
 from comity.protocol.limits import KEYS_MAX
 from comity.protocol.serialization.verified import VerifiedRecord
 
-_REQUEST_BYTES: Final = 64 * KEYS_MAX
+_REQUEST_OVERHEAD_BYTES: Final = 64 * KEYS_MAX
 """Room in a frame for the ids of the versions, and the signatures."""
-_LAPSES: Final = ("permit_expired", "voted_twice")
+_LAPSED_PERMIT_CAUSES: Final = ("permit_expired", "voted_twice")
 """The causes after which the same request may get a new permit."""
 U = TypeVar("U", bound=AccessKind)
 
@@ -46,7 +46,7 @@ def authorize_reader(request: AccessRequest[U]) -> AccessGrant[U]:
         first = refusal.unmet[0]
         if first.remedy is Remedy.NEW_DECISION:
             codes = {
-                **dict.fromkeys(_LAPSES, "permit_expired"),
+                **dict.fromkeys(_LAPSED_PERMIT_CAUSES, "permit_expired"),
                 "key_refused": _get_refusal_code(request.use),
             }
             raise RequestRefusedError(codes.get(refusal.code, refusal.code), refusal.message) from None
@@ -61,8 +61,10 @@ def authorize_reader(request: AccessRequest[U]) -> AccessGrant[U]:
             for core, version in request.versions:
                 remember_blocked_recipient(core, version, request.receiver)
         asset = first.asset or request.versions[0][1].body.asset
-        what = "cannot be fetched" if request.use == "fetch" else "cannot be decrypted"
-        raise RequestRefusedError(_get_refusal_code(request.use), f"{asset} {what}: {reason}") from None
+        failure_text = "cannot be fetched" if request.use == "fetch" else "cannot be decrypted"
+        raise RequestRefusedError(
+            _get_refusal_code(request.use), f"{asset} {failure_text}: {reason}"
+        ) from None
 
 
 def authorize_or_request_new_vote(
@@ -72,7 +74,7 @@ def authorize_or_request_new_vote(
     try:
         return authorize_access(request)
     except AccessDeniedError as refusal:
-        lapsed = [unmet for unmet in refusal.unmet if unmet.cause.code in _LAPSES]
+        lapsed = [unmet for unmet in refusal.unmet if unmet.cause.code in _LAPSED_PERMIT_CAUSES]
         if not lapsed:
             raise
         for coalition, intent, _ in request.permits:
@@ -83,31 +85,35 @@ def authorize_or_request_new_vote(
 
 def collect_decision_records(core: CoalitionCore, permit: VerifiedRecord[Permit]) -> tuple[bytes, ...]:
     """A permit and the records on which it rests, for a writer that may not have voted."""
-    body, holdings = permit.body, core.holdings
-    relied = (record_id for ask in holdings.get_all([body.ask], VoteRequest) for record_id in ask.body.relied)
-    ids = (permit.id, body.intent, body.ask, *body.votes, *relied)
-    decision = [record for record in map(holdings.get, ids) if record]
+    body, record_set = permit.body, core.record_set
+    dependency_ids = (
+        record_id
+        for vote_request in record_set.get_all([body.ask], VoteRequest)
+        for record_id in vote_request.body.relied
+    )
+    ids = (permit.id, body.intent, body.ask, *body.votes, *dependency_ids)
+    decision = [record for record in map(record_set.get, ids) if record]
     signers = (record.authority for record in decision if record.authority)
-    chains = (record for signer in signers for record in get_authority_chain(holdings, signer))
+    chains = (record for signer in signers for record in get_authority_chain(record_set, signer))
     by_id = {record.id: record.record for record in (*chains, *decision)}
-    records = select_records_within_size(FRAME_RECORDS_BYTES_MAX - _REQUEST_BYTES, by_id.values())
+    records = select_records_within_size(FRAME_RECORDS_BYTES_MAX - _REQUEST_OVERHEAD_BYTES, by_id.values())
     return tuple(record.to_bytes() for record in records)
 
 
 def require_partner_permit(core: CoalitionCore, permit_id: bytes, use: AccessKind) -> CoalitionPermit:
-    """The permit that a partner's request names. Raises `Refused` if this node does not hold it with its intent."""
-    permit = core.holdings.get(permit_id, Permit)
-    intent = core.holdings.get(permit.body.intent, Intent) if permit is not None else None
+    """The permit that a partner's request names. Raises `RequestRefusedError` if this node does not hold it with its intent."""
+    permit = core.record_set.get(permit_id, Permit)
+    intent = core.record_set.get(permit.body.intent, Intent) if permit is not None else None
     if permit is None or intent is None:
         raise RequestRefusedError(_get_refusal_code(use), "The request has no valid permit.")
     return CoalitionPermit(core, intent, permit)
 
 
 def require_own_permitted_inputs(
-    held: CoalitionPermit, version_ids: Iterable[bytes], use: AccessKind
+    step_permit: CoalitionPermit, version_ids: Iterable[bytes], use: AccessKind
 ) -> Sequence[VersionRecord]:
-    """The own versions with some ids, in their order. Raises `Refused` unless permitted outputs read all of them."""
-    core, intent, permit = held
+    """The own versions with some ids, in their order. Raises `RequestRefusedError` unless permitted outputs read all of them."""
+    core, intent, permit = step_permit
     ids = list(dict.fromkeys(version_ids))
     classes = list_permitted_groups(intent.body, permit.body.claims)
     inputs = {version.id: version for _, version in iter_permitted_inputs(core, intent, classes, among=ids)}

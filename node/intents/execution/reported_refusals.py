@@ -22,109 +22,112 @@ from comity.protocol.bodies.outcome import Cause, OutcomeKind
 from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
-WORDS_MAX: Final = 2_000
+TEXT_LENGTH_MAX: Final = 2_000
 """Characters of a sentence, and of a name."""
 NAMES_MAX: Final = 64
 """Assets and codes of one refusal."""
-HELD_BACK_MAX: Final = 16_384
+BLOCKED_PARTITIONS_MAX: Final = 16_384
 """Partitions whose refused recipients are remembered: more than one step makes."""
 
 
 def remember_refusal_in_coalitions(
-    core: CoalitionCore, form: RefusalRequest, since: int | None = None
+    core: CoalitionCore, request: RefusalRequest, since: int | None = None
 ) -> RefusalResponse:
     """Keep a refusal for each coalition of the node, as `note` does.
 
     The refusal of a copy is kept only by the coalitions that have releases and versions of the asset, if there are
     any. An approval helps in no other coalition.
     """
-    concerned = core.coalitions.list_active_cores() if is_copy_refusal(form) else ()
-    releasing = [coalition for coalition in concerned if _has_releases(coalition, form)]
-    answers = [remember_refusal(coalition, form, since) for coalition in releasing or core.coalitions]
+    candidates = core.coalitions.list_active_cores() if is_copy_refusal(request) else ()
+    releasing = [coalition for coalition in candidates if _has_releases(coalition, request)]
+    responses = [remember_refusal(coalition, request, since) for coalition in releasing or core.coalitions]
     return RefusalResponse(
-        answers[0].at, list(dict.fromkeys(words for answer in answers for words in answer.withheld))
+        responses[0].at,
+        list(dict.fromkeys(message for response in responses for message in response.withheld)),
     )
 
 
-def _has_releases(core: CoalitionCore, form: RefusalRequest) -> bool:
-    if not form.assets:
+def _has_releases(core: CoalitionCore, request: RefusalRequest) -> bool:
+    if not request.assets:
         return False
     if not any(bundle.policy.releases for bundle in core.policies):
         return False
-    return bool(core.store.list_versions(core.coalition, resolve_asset_id(core, form.assets[0]), 0, 1))
+    return bool(core.store.list_versions(core.coalition, resolve_asset_id(core, request.assets[0]), 0, 1))
 
 
-def remember_refusal(core: CoalitionCore, form: RefusalRequest, since: int | None = None) -> RefusalResponse:
+def remember_refusal(
+    core: CoalitionCore, request: RefusalRequest, since: int | None = None
+) -> RefusalResponse:
     """Keep a refusal in memory, truncated. The oldest is dropped if there are many.
 
     A form with `inputs` reports a failed step. It is kept only if something was withheld from an input, and the answer
     says what. `since` marks a possible retry: an equal refusal from this time or later is not kept twice.
     """
     now = core.clock.now()
-    if form.inputs:
-        sentences = (_describe_withheld_data(core, read) for read in form.inputs[:NAMES_MAX])
-        withheld = [sentence for sentence in sentences if sentence]
+    if request.inputs:
+        messages = (_describe_withheld_data(core, input_read) for input_read in request.inputs[:NAMES_MAX])
+        withheld = [description for description in messages if description]
         if withheld:
-            message = f"{form.message[:WORDS_MAX].removesuffix('.')}. {'. '.join(withheld)}"
-            remember_refusal(core, replace(form, message=message, inputs=[]), since)
+            message = f"{request.message[:TEXT_LENGTH_MAX].removesuffix('.')}. {'. '.join(withheld)}"
+            remember_refusal(core, replace(request, message=message, inputs=[]), since)
         return RefusalResponse(now, withheld)
     truncated = replace(
-        form,
-        run=form.run[:WORDS_MAX],
-        step=form.step[:WORDS_MAX],
-        assets=[resolve_asset_id(core, asset[:WORDS_MAX]) for asset in form.assets[:NAMES_MAX]],
-        message=form.message[:WORDS_MAX],
-        codes=[code[:WORDS_MAX] for code in form.codes[:NAMES_MAX]],
+        request,
+        run=request.run[:TEXT_LENGTH_MAX],
+        step=request.step[:TEXT_LENGTH_MAX],
+        assets=[resolve_asset_id(core, asset[:TEXT_LENGTH_MAX]) for asset in request.assets[:NAMES_MAX]],
+        message=request.message[:TEXT_LENGTH_MAX],
+        codes=[code[:TEXT_LENGTH_MAX] for code in request.codes[:NAMES_MAX]],
     )
     if since is not None:
-        for at, kept in core.refusals:
-            if at >= since and kept == truncated:
+        for at, stored in core.refusals:
+            if at >= since and stored == truncated:
                 return RefusalResponse(at)
     core.refusals.append((now, truncated))
     return RefusalResponse(now)
 
 
-def _describe_withheld_data(core: CoalitionCore, read: InputRead) -> str:
+def _describe_withheld_data(core: CoalitionCore, input_read: InputRead) -> str:
     """Name the columns and rows that a version lacks, with the rules that withheld them. Empty if it lacks nothing."""
-    version = core.holdings.get(parse_hex_id(read.actuation, "actuation"), MaterializationRecord)
+    version = core.record_set.get(parse_hex_id(input_read.actuation, "actuation"), MaterializationRecord)
     if version is None:
         return ""
     body = version.body
-    permitted = find_permitted_partition(body, core.holdings.get)
+    permitted = find_permitted_partition(body, core.record_set.get)
     causes: tuple[Cause, ...] = ()
     columns: set[str] = set()
     if permitted is not None and permitted.claim.mode is OutcomeKind.RESTRICT:
-        causes = collect_outcome_causes(permitted.get_vote_outcomes(core.holdings.get).values())
-        columns = set(map(unescape_column_name, permitted.list_withheld_columns(core.holdings.get)))
+        causes = collect_outcome_causes(permitted.get_vote_outcomes(core.record_set.get).values())
+        columns = set(map(unescape_column_name, permitted.list_withheld_columns(core.record_set.get)))
     reasons = [
         describe_cause_with_columns(convert_cause_to_reason(cause, core.get_rule_explanations()))
         for cause in causes
     ]
-    unnamed = sorted(set(read.columns) - columns)
-    if unnamed:
-        reasons.append(f"neither the asset definition nor a policy lists {', '.join(unnamed)}")
+    undeclared = sorted(set(input_read.columns) - columns)
+    if undeclared:
+        reasons.append(f"neither the asset definition nor a policy lists {', '.join(undeclared)}")
     if not reasons:
         return ""
-    slot = format_local_asset_name(core, body.asset) + (f"@{body.partition}" if body.partition else "")
-    listed = ", ".join(sorted({*columns, *unnamed}))
-    loss = f"is missing the columns {listed}" if listed else "may be missing rows"
-    return f"{slot} {loss}: {'; '.join(reasons)}"
+    label = format_local_asset_name(core, body.asset) + (f"@{body.partition}" if body.partition else "")
+    listed = ", ".join(sorted({*columns, *undeclared}))
+    loss_text = f"is missing the columns {listed}" if listed else "may be missing rows"
+    return f"{label} {loss_text}: {'; '.join(reasons)}"
 
 
 def remember_blocked_recipient(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], recipient: str
 ) -> None:
     """Remember that a copy or a key was not cleared. Only stores know for whom an asset is published."""
-    held_back = core.coalitions.held_back
-    held_back.setdefault((version.body.asset, version.body.partition), set()).add(recipient)
-    if len(held_back) > HELD_BACK_MAX:
-        del held_back[next(iter(held_back))]
+    blocked_recipients = core.coalitions.refused_recipients
+    blocked_recipients.setdefault((version.body.asset, version.body.partition), set()).add(recipient)
+    if len(blocked_recipients) > BLOCKED_PARTITIONS_MAX:
+        del blocked_recipients[next(iter(blocked_recipients))]
 
 
 def clear_blocked_recipients(core: CoalitionCore, asset: str, recipients: set[str]) -> None:
     """Forget that some members were refused an asset. After the end of a share, no copy is due for them."""
-    for (refused, _), members in core.coalitions.held_back.items():
-        if refused == asset:
+    for (blocked_asset, _), members in core.coalitions.refused_recipients.items():
+        if blocked_asset == asset:
             members.difference_update(recipients)
 
 
@@ -132,15 +135,15 @@ def clear_copy_refusals(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], recipient: str
 ) -> None:
     """Forget why partners got no copy of an asset, once the last of them gets one."""
-    waiting = core.coalitions.held_back.get((version.body.asset, version.body.partition), set())
+    waiting = core.coalitions.refused_recipients.get((version.body.asset, version.body.partition), set())
     waiting.discard(recipient)
     if waiting:
         return
     for coalition in core.coalitions:
-        left = [
-            (at, form)
-            for at, form in coalition.refusals
-            if version.body.asset not in form.assets or not is_copy_refusal(form)
+        remaining = [
+            (at, request)
+            for at, request in coalition.refusals
+            if version.body.asset not in request.assets or not is_copy_refusal(request)
         ]
         coalition.refusals.clear()
-        coalition.refusals.extend(left)
+        coalition.refusals.extend(remaining)

@@ -34,7 +34,7 @@ from comity.node.derived_state.sealing import (
     list_outputs_to_seal,
     require_attested_recipient,
 )
-from comity.node.derived_state.step_responses import PERMITTED
+from comity.node.derived_state.step_responses import PERMITTED_OUTCOMES
 from comity.node.derived_state.versions import get_version_record
 from comity.node.intents.deciding import decisions
 from comity.node.intents.execution import starts
@@ -82,7 +82,7 @@ def _refuse_if_sealing_unready() -> Generator[None]:
 
 
 def start_output(
-    core: CoalitionCore, home: NodeDirectory, form: StartRequest, since: int | None
+    core: CoalitionCore, home: NodeDirectory, request: StartRequest, since: int | None
 ) -> StartResponse:
     """As `starts.start`. A sealed output begins only in a store that seals, and the answer has its key.
 
@@ -90,8 +90,8 @@ def start_output(
         Refused: as `starts.start`; `store_not_sealing`; `key_refused`: the attested process has not signed the
             recipient's key; `sealing_unready`: this node or a coalition with partners cannot seal. Nothing begins then.
     """
-    asset = resolve_asset_id(core, form.asset)
-    permits = list_step_permits(core, parse_hex_id(form.intent, "intent"))
+    asset = resolve_asset_id(core, request.asset)
+    permits = list_step_permits(core, parse_hex_id(request.intent, "intent"))
     sealed = [
         output
         for coalition, intent, permit in permits
@@ -99,8 +99,8 @@ def start_output(
         if output.group.asset == asset
     ]
     if not sealed:
-        return starts.record_start(core, form, since)
-    if (recipient := form.recipient) is None:
+        return starts.record_start(core, request, since)
+    if (recipient := request.recipient) is None:
         raise RequestRefusedError(
             "store_not_sealing",
             f"The policy requires {format_local_asset_name(core, asset)} to be sealed, but this step would write it"
@@ -112,7 +112,7 @@ def start_output(
         )
     for coalition, _, _ in permits:
         is_shared = not coalition.is_sole_member and is_asset_governed(coalition, asset)
-        if is_shared and coalition.holdings.edition < Edition.FOURTH:
+        if is_shared and coalition.record_set.edition < Edition.FOURTH:
             message = (
                 f"The policy requires {format_local_asset_name(core, asset)} to be sealed, but members of"
                 f" {coalition.name} may not support sealing yet."
@@ -123,20 +123,22 @@ def start_output(
         secret = read_current_sealing_secret(home)
         wrap_keys({}, recipient.key)  # If wrapping fails, it fails before the start is recorded.
 
-    def attach_key(started: StartResponse, partition: str) -> StartResponse:
+    def attach_key(start_response: StartResponse, partition: str) -> StartResponse:
         heading = SealedFileHeader(
             asset,
-            compute_secret_id(secret) + derive_seal_salt(bytes.fromhex(started.start), partition),
+            compute_secret_id(secret) + derive_seal_salt(bytes.fromhex(start_response.start), partition),
             partition,
         )
-        return replace(started, key=wrap_keys({heading: heading.derive_key(secret)}, recipient.key))
+        return replace(start_response, key=wrap_keys({heading: heading.derive_key(secret)}, recipient.key))
 
-    answer = starts.record_start(core, form, since)
-    return replace(attach_key(answer, form.partition), also=list(map(attach_key, answer.also, form.also)))
+    response = starts.record_start(core, request, since)
+    return replace(
+        attach_key(response, request.partition), also=list(map(attach_key, response.also, request.also))
+    )
 
 
 def release_keys(
-    cleared: AccessGrant[KeyUse], home: NodeDirectory, giving: ShareRelease, *, same_bytes: bool
+    grant: AccessGrant[KeyUse], home: NodeDirectory, release_template: ShareRelease, *, same_bytes: bool
 ) -> KeysByHeader:
     """The keys of own versions. The release of a key is recorded first, unless the same permit has got it before.
 
@@ -151,8 +153,8 @@ def release_keys(
     Raises:
         Refused: `sealing_unready`, `store_set_back`, `key_refused`.
     """
-    core, versions = cleared.request.core, [version for _, version in cleared.request.versions]
-    recorded = find_already_released_versions(core, giving)
+    core, versions = grant.request.core, [version for _, version in grant.request.versions]
+    recorded = find_already_released_versions(core, release_template)
     keys: KeysByHeader = {}
     unrecorded: defaultdict[str, list[bytes]] = defaultdict(list)
     # Each version, and whether its file may have been sealed in place.
@@ -160,7 +162,10 @@ def release_keys(
     if same_bytes:
         for version in versions:
             others, in_place = _find_interchangeable_versions(core, version)
-            files |= {equal.id: (equal, in_place or not equal.body.seal) for equal in (version, *others)}
+            files |= {
+                equivalent.id: (equivalent, in_place or not equivalent.body.seal)
+                for equivalent in (version, *others)
+            }
     with _refuse_if_sealing_unready():
         secrets = read_all_sealing_secrets(home)
         for version, in_place in files.values():
@@ -175,35 +180,42 @@ def release_keys(
                 )
             if seals and version.id not in recorded:
                 unrecorded[body.asset].append(version.id)
-    record_release(core, giving, unrecorded)
+    record_release(core, release_template, unrecorded)
     return keys
 
 
-def find_already_released_versions(core: CoalitionCore, giving: ShareRelease) -> set[bytes]:
+def find_already_released_versions(core: CoalitionCore, release_template: ShareRelease) -> set[bytes]:
     """The versions whose keys, or whose files, this organization has recorded as given under the same permit."""
     releases = (
-        filter_by_body_type(ShareRelease, core.holdings.list_permit_records(giving.permit))
-        if giving.permit is not None
+        filter_by_body_type(ShareRelease, core.record_set.list_permit_records(release_template.permit))
+        if release_template.permit is not None
         else []
     )
     own = (release.body for release in releases if release.member == core.identity.member)
-    return {version_id for release in own if release.files == giving.files for version_id in release.versions}
+    return {
+        version_id
+        for release in own
+        if release.files == release_template.files
+        for version_id in release.versions
+    }
 
 
-def record_release(core: CoalitionCore, giving: ShareRelease, by_asset: dict[str, list[bytes]]) -> None:
+def record_release(
+    core: CoalitionCore, release_template: ShareRelease, by_asset: dict[str, list[bytes]]
+) -> None:
     """Record on disk that keys or files of some versions leave. Raises: Refused: `store_set_back`, `key_refused`."""
     records = [
-        core.identity.author.create_record(
+        core.identity.signing_identity.create_record(
             "share_release",
-            msgspec.structs.replace(giving, versions=tuple(portion)),
+            msgspec.structs.replace(release_template, versions=tuple(chunk)),
             core.clock.now(),
-            subject=(compute_key_release_subject(asset), *filter(None, [giving.permit])),
+            subject=(compute_key_release_subject(asset), *filter(None, [release_template.permit])),
         )
         for asset, ids in by_asset.items()
-        for portion in _chunk_version_ids(ids)
+        for chunk in _chunk_version_ids(ids)
     ]
     # The reader keeps the record too, so that a restored writer gets it back.
-    reader = [permit.member for permit in core.holdings.get_all([giving.permit], Permit)]
+    reader = [permit.member for permit in core.record_set.get_all([release_template.permit], Permit)]
     if core.publish(records, reader, durable=True).rejected:
         raise RequestRefusedError("key_refused", "The writer's node could not record the transfer.")
 
@@ -215,12 +227,12 @@ def _find_interchangeable_versions(
 
     A step can record any digest. So a later version never gives the key of an earlier one that may no longer be read.
     """
-    same = find_versions_with_same_digest(core, version)
-    earlier = (other for other in same if other.body.generation < version.body.generation)
+    identical = find_versions_with_same_digest(core, version)
+    earlier = (other for other in identical if other.body.generation < version.body.generation)
     unreadable = [
         other for other in earlier if any(iter_unmet_conditions(AccessRequest("read", core, [(core, other)])))
     ]
-    return [other for other in same if other not in unreadable], not unreadable
+    return [other for other in identical if other not in unreadable], not unreadable
 
 
 def _chunk_version_ids(ids: Iterable[bytes]) -> Iterator[list[bytes]]:
@@ -234,19 +246,19 @@ def _wrap_keys(keys: KeysByHeader, recipient: bytes) -> bytes:
 
 
 def _release_keys_under_permit(
-    cleared: AccessGrant[KeyUse], home: NodeDirectory, recipient: bytes, *, same_bytes: bool
+    grant: AccessGrant[KeyUse], home: NodeDirectory, recipient: bytes, *, same_bytes: bool
 ) -> bytes:
-    ((_, intent, permit),) = cleared.request.permits
+    ((_, intent, permit),) = grant.request.permits
     _wrap_keys({}, recipient)  # If wrapping fails, it fails before the release is recorded.
-    giving = ShareRelease(NO_SALT, to=intent.body.requester, intent=intent.id, permit=permit.id)
-    return _wrap_keys(release_keys(cleared, home, giving, same_bytes=same_bytes), recipient)
+    release_template = ShareRelease(NO_SALT, to=intent.body.requester, intent=intent.id, permit=permit.id)
+    return _wrap_keys(release_keys(grant, home, release_template, same_bytes=same_bytes), recipient)
 
 
 def _derive_intermediate_value_key(
-    cleared: AccessGrant[Literal["own_key"]], home: NodeDirectory, asset: str, intent: bytes
+    grant: AccessGrant[Literal["own_key"]], home: NodeDirectory, asset: str, intent: bytes
 ) -> KeysByHeader:
     """The key for values that pass between the ops of one intent. `cleared` only proves that its permits hold."""
-    del cleared
+    del grant
     data_keys.ensure_data_secret(home)
     heading = SealedFileHeader(asset, bytes(SECRET_ID_BYTES) + intent)
     return {heading: heading.derive_key(data_keys.derive_data_key(home, "values between ops"))}
@@ -264,7 +276,7 @@ class InputKeys:
     requests: list[KeyRequest] = field(default_factory=list[KeyRequest])
 
 
-def prepare_input_keys(core: CoalitionCore, home: NodeDirectory, form: KeysRequest) -> InputKeys:
+def prepare_input_keys(core: CoalitionCore, home: NodeDirectory, request: KeysRequest) -> InputKeys:
     """Give a permitted step the keys of inputs that this organization wrote, and sign requests to the other writers.
 
     All permits must be in force, and the own inputs still valid. If a process was attested, only that process gets
@@ -274,62 +286,65 @@ def prepare_input_keys(core: CoalitionCore, home: NodeDirectory, form: KeysReque
         Refused: `not_permitted`, `key_refused`, `adverse_held`, `sealing_unready`; `permit_expired`: the step names
             another permit, or its permit has lapsed. After a lapse, the members are asked again.
     """
-    intent_id, wanted = parse_hex_id(form.intent, "intent"), InputKeys()
-    answer, assets = (
+    intent_id, input_keys = parse_hex_id(request.intent, "intent"), InputKeys()
+    response, assets = (
         decisions.resolve_step_decision(core, intent_id),
-        {resolve_asset_id(core, name) for name in form.assets},
+        {resolve_asset_id(core, name) for name in request.assets},
     )
-    if form.permit not in ("", answer.permit):
+    if request.permit not in ("", response.permit):
         raise RequestRefusedError(
             "permit_expired", "The permit is no longer current because the intent was put to a new vote."
         )
-    if answer.outcome not in PERMITTED:
+    if response.outcome not in PERMITTED_OUTCOMES:
         raise RequestRefusedError("not_permitted", "The intent has no permit.")
-    same_bytes = form.same_bytes_in is not None
-    permits, outputs = list_step_permits(core, intent_id), {output.asset for output in answer.outputs}
-    in_force = authorize_or_request_new_vote(AccessRequest("own_key", core, permits=permits))
+    same_bytes = request.same_bytes_in is not None
+    permits, outputs = list_step_permits(core, intent_id), {output.asset for output in response.outputs}
+    permit_grant = authorize_or_request_new_vote(AccessRequest("own_key", core, permits=permits))
     for step_permit in permits:
         coalition, intent, permit = step_permit
         permitted = list_permitted_groups(intent.body, permit.body.claims)
         classes = [output for output in permitted if output.group.asset in outputs]
-        require_attested_recipient(classes, form.recipient)
+        require_attested_recipient(classes, request.recipient)
         by_writer: defaultdict[tuple[CoalitionCore, str], list[VersionRecord]] = defaultdict(list)
         for origin, version in iter_permitted_inputs(coalition, intent, classes):
-            if version.body.asset in assets and form.same_bytes_in in (None, version.body.partition):
+            if version.body.asset in assets and request.same_bytes_in in (None, version.body.partition):
                 by_writer[origin, version.member].append(version)
         for (origin, writer), versions in by_writer.items():
             if writer == core.identity.member:
-                cleared = authorize_reader(
+                grant = authorize_reader(
                     AccessRequest(
                         "own_key", origin, [(origin, version) for version in versions], [step_permit]
                     )
                 )
-                wanted.wrapped.append(
-                    _release_keys_under_permit(cleared, home, form.recipient.key, same_bytes=same_bytes)
+                input_keys.wrapped.append(
+                    _release_keys_under_permit(grant, home, request.recipient.key, same_bytes=same_bytes)
                 )
             elif origin is coalition:
                 # A partner's version that has crossed is an input in its own coalition, too.
-                frames = _build_key_requests(coalition, permit, [version.id for version in versions], form)
-                wanted.requests += [KeyRequest(coalition, writer, frame) for frame in frames]
-    if form.own:
-        wanted.wrapped.append(
+                frames = _build_key_requests(coalition, permit, [version.id for version in versions], request)
+                input_keys.requests += [KeyRequest(coalition, writer, frame) for frame in frames]
+    if request.own:
+        input_keys.wrapped.append(
             _wrap_keys(
-                _derive_intermediate_value_key(in_force, home, min(outputs), intent_id), form.recipient.key
+                _derive_intermediate_value_key(permit_grant, home, min(outputs), intent_id),
+                request.recipient.key,
             )
         )
-    return wanted
+    return input_keys
 
 
 def _build_key_requests(
-    core: CoalitionCore, permit: VerifiedRecord[Permit], versions: Iterable[bytes], form: KeysRequest
+    core: CoalitionCore, permit: VerifiedRecord[Permit], versions: Iterable[bytes], request: KeysRequest
 ) -> Iterator[KeysRequestFrame]:
     """The requests to one writer. It may not have voted, so they bring the records of the decision."""
-    recipient, encoded = form.recipient, collect_decision_records(core, permit)
-    signature = core.identity.author.signer.sign(encode_recipient_statement(recipient.key, permit.id))
-    same_bytes = form.same_bytes_in is not None
-    for portion in _chunk_version_ids(versions):
+    recipient, encoded = request.recipient, collect_decision_records(core, permit)
+    signature = core.identity.signing_identity.signer.sign(
+        encode_recipient_statement(recipient.key, permit.id)
+    )
+    same_bytes = request.same_bytes_in is not None
+    for chunk in _chunk_version_ids(versions):
         yield KeysRequestFrame(
-            permit.id, tuple(portion), recipient.key, signature, recipient.signature, encoded, same_bytes
+            permit.id, tuple(chunk), recipient.key, signature, recipient.signature, encoded, same_bytes
         )
 
 
@@ -350,11 +365,11 @@ def _release_keys_to_partner(core: CoalitionCore, home: NodeDirectory, request: 
     """The wrapped keys of own versions that a partner's permit names as inputs. The partner gets all keys or none.
 
     The permit must be in force. Its node, and any attested process, must have signed the recipient's key. Each version
-    must be valid and released to the partner, with the agreement of approvers and owners. Otherwise raises `Refused`.
+    must be valid and released to the partner, with the agreement of approvers and owners. Otherwise raises `RequestRefusedError`.
     A version that needs its own approval must have been copied to the partner; that approval may have expired since.
     """
-    _, intent, permit = held = require_partner_permit(core, request.permit, "partner_key")
-    node = core.holdings.directory.find_author_key(permit.header)
+    _, intent, permit = step_permit = require_partner_permit(core, request.permit, "partner_key")
+    node = core.record_set.directory.find_author_key(permit.header)
     if node is None:
         raise RequestRefusedError("key_refused", "The request has no valid permit.")
     if not verify_signature(
@@ -366,20 +381,23 @@ def _release_keys_to_partner(core: CoalitionCore, home: NodeDirectory, request: 
     classes = list_permitted_groups(intent.body, permit.body.claims)
     require_attested_recipient(classes, Recipient(request.recipient, request.attested))
     versions = [
-        (core, version) for version in require_own_permitted_inputs(held, request.versions, "partner_key")
+        (core, version)
+        for version in require_own_permitted_inputs(step_permit, request.versions, "partner_key")
     ]
     same_bytes = request.same_bytes and len(versions) == 1
-    cleared = authorize_reader(AccessRequest("partner_key", core, versions, [held], intent.member))
-    return _release_keys_under_permit(cleared, home, request.recipient, same_bytes=same_bytes)
+    grant = authorize_reader(AccessRequest("partner_key", core, versions, [step_permit], intent.member))
+    return _release_keys_under_permit(grant, home, request.recipient, same_bytes=same_bytes)
 
 
-def release_key_for_check(core: CoalitionCore, home: NodeDirectory, form: KeysRequest, worker: str) -> bytes:
+def release_key_for_check(
+    core: CoalitionCore, home: NodeDirectory, request: KeysRequest, worker: str
+) -> bytes:
     """The wrapped key of an own version for a check, which has no permit. A failed check may run again.
 
     Raises:
         Refused: `not_found`, `sealing_unready`; `key_refused`: the version is a partner's, invalid or out of date.
     """
-    version_id = parse_hex_id(form.to_check, "to_check")
+    version_id = parse_hex_id(request.to_check, "to_check")
     core = core.coalitions.find_core_with_record(version_id, core)
     version = get_version_record(core, version_id)
     if version.member != core.identity.member:
@@ -388,8 +406,8 @@ def release_key_for_check(core: CoalitionCore, home: NodeDirectory, form: KeysRe
             f"Only {version.member} can run checks on {version.body.asset}, because checks run without a"
             " permit.",
         )
-    cleared = authorize_reader(AccessRequest("check", core, [(core, version)]))
-    _wrap_keys({}, form.recipient.key)
-    giving = ShareRelease(NO_SALT, to=core.identity.node, role="check", worker=worker)
-    keys = release_keys(cleared, home, giving, same_bytes=form.same_bytes_in is not None)
-    return _wrap_keys(keys, form.recipient.key)
+    grant = authorize_reader(AccessRequest("check", core, [(core, version)]))
+    _wrap_keys({}, request.recipient.key)
+    release_template = ShareRelease(NO_SALT, to=core.identity.node, role="check", worker=worker)
+    keys = release_keys(grant, home, release_template, same_bytes=request.same_bytes_in is not None)
+    return _wrap_keys(keys, request.recipient.key)

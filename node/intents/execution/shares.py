@@ -33,7 +33,7 @@ from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, is_asset_governed, resolve_asset_id
 from comity.node.derived_state.results import (
-    WAITING_MAX,
+    PENDING_VERSIONS_MAX,
     VersionRecord,
     is_copied,
     is_subject_to_version_approval,
@@ -41,7 +41,7 @@ from comity.node.derived_state.results import (
 )
 from comity.node.derived_state.sealing import must_be_sealed
 from comity.node.derived_state.shares import (
-    RETURN_A_TABLE,
+    RETURN_TABLE_HINT,
     build_missing_file_cause,
     get_latest_generation,
     list_sharing_coalitions,
@@ -74,44 +74,44 @@ from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.verified import VerifiedRecord
 
-NEWEST_KEPT: Final = 2
+RETAINED_VERSION_COUNT: Final = 2
 """The newest version, and the one before it: a step that was just permitted reads that one, and so does a rollback."""
 _CHECK_FAILED: Final = "observation_failed"
 
 
-def update_share(core: CoalitionCore, home: NodeDirectory, form: ShareRequest) -> None:
+def update_share(core: CoalitionCore, home: NodeDirectory, request: ShareRequest) -> None:
     """Add or remove the recipients of a share. It holds for the next range of any transfer.
 
     Raises:
         Refused: `form_invalid`: a recipient is no partner, or the asset cannot be shared in this coalition;
             `not_found`: there is no such share to stop; `shares_full`: the note cannot be written.
     """
-    asset = resolve_asset_id(core, form.asset)
-    before = core.shares.get(asset)
-    recipients = set(before.to if before is not None else ())
-    if form.stop:
-        stopped = recipients.intersection(form.to or recipients)
+    asset = resolve_asset_id(core, request.asset)
+    existing = core.shares.get(asset)
+    recipients = set(existing.to if existing is not None else ())
+    if request.stop:
+        stopped = recipients.intersection(request.to or recipients)
         if not stopped:
-            whom = " or ".join(map(quote_if_needed, form.to)) or "anyone"
-            text = f"{quote_if_needed(form.asset)} is not shared with {whom}."
+            recipient_text = " or ".join(map(quote_if_needed, request.to)) or "anyone"
+            text = f"{quote_if_needed(request.asset)} is not shared with {recipient_text}."
             raise RequestRefusedError("not_found", text, 404, "To list your shares, run `comity share`.")
         recipients -= stopped
         clear_blocked_recipients(core, asset, stopped)
     else:
-        recipients |= _resolve_partner_names(core, form.to)
+        recipients |= _resolve_partner_names(core, request.to)
         _require_shareable(core, asset)
     now = core.clock.now()
-    share = before or replace(core.stopped_shares.get(asset, Share(asset, [], now)), since=now)
+    share = existing or replace(core.stopped_shares.get(asset, Share(asset, [], now)), since=now)
     share = replace(share, to=sorted(recipients))
-    if form.to or not form.stop:
-        share = replace(share, is_restricted=bool(form.to))
+    if request.to or not request.stop:
+        share = replace(share, is_restricted=bool(request.to))
     # A share stops even if the disk is full.
-    _save_share(core, home, share, applies_unsaved=form.stop)
+    _save_share(core, home, share, apply_before_saving=request.stop)
 
 
-def _save_share(core: CoalitionCore, home: NodeDirectory, share: Share, *, applies_unsaved: bool) -> None:
+def _save_share(core: CoalitionCore, home: NodeDirectory, share: Share, *, apply_before_saving: bool) -> None:
     shares = {**core.stopped_shares, **core.shares, share.asset: share}.values()
-    if applies_unsaved:
+    if apply_before_saving:
         core.set_shares(shares)
     try:
         write_shares(home, shares)
@@ -144,7 +144,7 @@ def save_partitioning(
         return
     if partitioning is not None and len(encode(partitioning)) > PARTITIONING_BYTES_MAX:
         partitioning = None
-    _save_share(core, home, replace(share, partitioning=partitioning), applies_unsaved=True)
+    _save_share(core, home, replace(share, partitioning=partitioning), apply_before_saving=True)
 
 
 def _drop_unused_partition_keys(core: CoalitionCore, asset: str, partitioning: Partitioning) -> Partitioning:
@@ -163,7 +163,7 @@ def _drop_unused_partition_keys(core: CoalitionCore, asset: str, partitioning: P
 
 
 def _resolve_partner_names(core: CoalitionCore, names: Sequence[str]) -> set[str]:
-    partners = set(core.holdings.epoch.members) - {core.identity.member}
+    partners = set(core.record_set.epoch.members) - {core.identity.member}
     if not partners:
         text = f"The coalition {core.name} has no other members."
         raise RequestRefusedError(
@@ -186,7 +186,7 @@ def _require_shareable(core: CoalitionCore, asset: str) -> None:
         raise RequestRefusedError(
             "form_invalid", f"{name} is a pattern. Share each asset individually by name.", 422
         )
-    if core.holdings.epoch.find_asset_writer(asset) != core.identity.member:
+    if core.record_set.epoch.find_asset_writer(asset) != core.identity.member:
         raise RequestRefusedError(
             "form_invalid",
             f"{name} does not belong to your organization. Only the member that writes an asset can share"
@@ -209,7 +209,9 @@ def _require_shareable(core: CoalitionCore, asset: str) -> None:
                     f"{name} cannot be shared because it is computed inside a database or Spark, so its rows"
                     " never pass through a step."
                 )
-                raise RequestRefusedError("form_invalid", text, 422, f"To share this data, {RETURN_A_TABLE}.")
+                raise RequestRefusedError(
+                    "form_invalid", text, 422, f"To share this data, {RETURN_TABLE_HINT}."
+                )
 
 
 def require_own_start_record(
@@ -217,7 +219,7 @@ def require_own_start_record(
 ) -> tuple[CoalitionCore, VerifiedRecord[Start]]:
     """An own start, with its coalition. Raises: Refused: `start_unknown`."""
     core = core.coalitions.find_core_with_record(start_id, core)
-    start = core.holdings.get(start_id, Start)
+    start = core.record_set.get(start_id, Start)
     if start is None or start.member != core.identity.member:
         raise RequestRefusedError(
             "start_unknown",
@@ -238,8 +240,8 @@ def authorize_upload(core: CoalitionCore, start: VerifiedRecord[Start], partitio
     if not list_sharing_coalitions(core, asset):
         return None
     permit, intent = (
-        core.holdings.get(start.body.permit, Permit),
-        core.holdings.get(start.body.intent, Intent),
+        core.record_set.get(start.body.permit, Permit),
+        core.record_set.get(start.body.intent, Intent),
     )
     if permit is None or intent is None:
         raise RequestRefusedError(
@@ -271,24 +273,24 @@ def offer_new_versions(
     """
     core = core.coalitions.find_core_with_record(version_ids[0], core)
     causes: list[CodedReason] = []
-    for number, version in enumerate(core.holdings.get_all(version_ids, MaterializationRecord)):
+    for number, version in enumerate(core.record_set.get_all(version_ids, MaterializationRecord)):
         if version.header.realm != PRODUCTION:
             continue
         shared = [
-            (holder, twin)
-            for holder, twin in list_records_across_coalitions(core, version)
-            if twin.body.asset in holder.shares
+            (coalition, counterpart)
+            for coalition, counterpart in list_records_across_coalitions(core, version)
+            if counterpart.body.asset in coalition.shares
         ]
         if shared and not files.get_version_path(version.body).exists():
             causes.append(build_missing_file_cause(version.body))
             continue
-        for holder, twin in shared:
-            for member in _list_recipients(holder, twin.body.asset):
-                if _needs_release(holder, twin, member):
-                    causes += _try_release(holder, twin, member)
+        for coalition, counterpart in shared:
+            for member in _list_recipients(coalition, counterpart.body.asset):
+                if _needs_release(coalition, counterpart, member):
+                    causes += _try_release(coalition, counterpart, member)
                 elif number == 0:
-                    causes += _check_fetch_blockers(holder, twin, member)
-        if shared and core.restored.find_unconfirmed_restore() is not None:
+                    causes += _check_fetch_blockers(coalition, counterpart, member)
+        if shared and core.restore_state.find_unconfirmed_restore() is not None:
             causes.append(
                 convert_error_to_cause(
                     build_unconfirmed_restore_error(core, "a share may have been stopped since then")
@@ -298,14 +300,14 @@ def offer_new_versions(
 
 
 def _list_recipients(core: CoalitionCore, asset: str) -> list[str]:
-    return [member for member in core.shares[asset].to if member in core.holdings.epoch.members]
+    return [member for member in core.shares[asset].to if member in core.record_set.epoch.members]
 
 
 def _needs_release(core: CoalitionCore, version: VersionRecord, member: str) -> bool:
     """Whether a member's node waits for a record before it reads a version. It does also just after `each_version`."""
     if is_subject_to_version_approval(core, version, member):
         return True
-    return [readable.id for readable in list_versions_since_last_copy(core.holdings, version, member)] != [
+    return [readable.id for readable in list_versions_since_last_copy(core.record_set, version, member)] != [
         version.id
     ]
 
@@ -321,63 +323,65 @@ def _check_fetch_blockers(core: CoalitionCore, version: VersionRecord, member: s
 
 def _try_release(core: CoalitionCore, result: VersionRecord, member: str) -> list[CodedReason]:
     """Record that a member may fetch a result, or else that the result waits. Returns the causes for which it does."""
-    form = ReleaseRequest(result.id.hex(), member, copying=True, sealed=bool(result.body.seal))
-    return authorize_copy(core, result.id, form, through_node=True).causes
+    request = ReleaseRequest(result.id.hex(), member, copying=True, sealed=bool(result.body.seal))
+    return authorize_copy(core, result.id, request, through_node=True).causes
 
 
 def release_and_plan_retention(
     core: CoalitionCore, files: SharedFileStore, asset: str, partitions: Iterable[str]
 ) -> list[RetainedFiles]:
     """Release the approved results of some partitions, and say which of their files stay."""
-    wanted: list[RetainedFiles] = []
+    retained_files: list[RetainedFiles] = []
     coalitions = list_sharing_coalitions(core, asset)
-    if core.coalitions.out:
+    if core.coalitions.unavailable:
         # A coalition that is out may share the asset, or hold a result back.
         return []
-    if any(coalition.holdings.get_governance() is None for coalition in core.coalitions.list_active_cores()):
+    if any(
+        coalition.record_set.get_governance() is None for coalition in core.coalitions.list_active_cores()
+    ):
         # The policies of a new epoch are on their way. All files are settled when they arrive.
         return []
-    may_wait = any(uses_per_version_approval(coalition.holdings) for coalition in core.coalitions)
+    may_wait = any(uses_per_version_approval(coalition.record_set) for coalition in core.coalitions)
     for partition in partitions:
-        kept: list[VersionRecord] = []
+        retained: list[VersionRecord] = []
         for coalition in coalitions:
             for head in coalition.store.list_heads(asset, partition, coalition=coalition.coalition):
                 newest = _iter_usable_versions(
-                    coalition, islice(iter_versions_from_head(coalition, head), WAITING_MAX)
+                    coalition, islice(iter_versions_from_head(coalition, head), PENDING_VERSIONS_MAX)
                 )
-                kept += islice(newest, NEWEST_KEPT)
+                retained += islice(newest, RETAINED_VERSION_COUNT)
                 if may_wait:
                     _release_approved_results(coalition, files, head)
-                    kept += _iter_usable_versions(
+                    retained += _iter_usable_versions(
                         coalition,
-                        (r.made for r in iter_partition_copy_statuses(coalition, head) if not r.reason),
+                        (r.version for r in iter_partition_copy_statuses(coalition, head) if not r.reason),
                     )
-        names = {files.get_version_path(version.body).name for version in kept}
-        wanted.append(
+        names = {files.get_version_path(version.body).name for version in retained}
+        retained_files.append(
             RetainedFiles(
                 files.get_folder(asset, partition), names, get_latest_generation(core, asset, partition)
             )
         )
-    return wanted
+    return retained_files
 
 
 def _release_approved_results(core: CoalitionCore, files: SharedFileStore, head: Head) -> None:
     """Let each recipient fetch its newest approved result. A new recipient's result begins to wait."""
-    if core.restored.find_unconfirmed_restore() is not None:
+    if core.restore_state.find_unconfirmed_restore() is not None:
         return
     waiting = set(_list_recipients(core, head.asset))
     newest = get_version_record(core, head.actuation)
     if files.get_version_path(newest.body).exists():
-        for member in sorted(waiting.difference(list_recipients_awaiting_approval(core.holdings, newest))):
+        for member in sorted(waiting.difference(list_recipients_awaiting_approval(core.record_set, newest))):
             if _needs_release(core, newest, member) and not is_copied(core, newest, member):
                 _try_release(core, newest, member)
     for result in list(iter_partition_copy_statuses(core, head)):
-        if result.state != "approved" or result.to not in waiting:
+        if result.state != "approved" or result.recipient not in waiting:
             continue
-        if files.get_version_path(result.made.body).exists() and not _try_release(
-            core, result.made, result.to
+        if files.get_version_path(result.version.body).exists() and not _try_release(
+            core, result.version, result.recipient
         ):
-            waiting.remove(result.to)
+            waiting.remove(result.recipient)
 
 
 def _iter_usable_versions(core: CoalitionCore, versions: Iterable[VersionRecord]) -> Iterator[VersionRecord]:

@@ -13,7 +13,7 @@ from comity.protocol.exchange.sidecar import Sidecar, decode_sidecar
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import decode_record
 
-ITEMS_REPEATED: Final = 64
+INTENT_REPEAT_INTERVAL: Final = 64
 """If an intent has more items, one sidecar in so many has the intent. With the intent in each, the sidecars of a step
 would grow with the square of its partitions."""
 
@@ -42,35 +42,35 @@ def import_sidecar(core: CoalitionCore, text: str) -> bytes | None:
     return sidecar.actuation
 
 
-def build_sidecar(core: CoalitionCore, actuation: bytes, *, own: bool = False) -> str:
+def build_sidecar(core: CoalitionCore, version_id: bytes, *, own: bool = False) -> str:
     """The sidecar of an actuation, in base64. It is the same whenever somebody asks.
 
-    If the intent has more than `ITEMS_REPEATED` items, most own sidecars have only the version and its start.
+    If the intent has more than `INTENT_REPEAT_INTERVAL` items, most own sidecars have only the version and its start.
 
     Args:
         own: whether it lies beside the organization's own version. A partner may lack the other records, so the
             sidecar of a copy always has all.
     """
-    version = core.holdings.get(actuation, MaterializationRecord)
-    start = core.holdings.get(version.body.start, Start) if version is not None else None
+    version = core.record_set.get(version_id, MaterializationRecord)
+    start = core.record_set.get(version.body.start, Start) if version is not None else None
     if version is not None and start is not None and own and _may_omit_intent(core, version.body):
         records = [version.record, start.record]
     else:
-        records = collect_verification_records(core.holdings, actuation)
-    sidecar = Sidecar(actuation=actuation, records=tuple(record.to_bytes() for record in records))
+        records = collect_verification_records(core.record_set, version_id)
+    sidecar = Sidecar(actuation=version_id, records=tuple(record.to_bytes() for record in records))
     return base64.b64encode(encode(sidecar)).decode()
 
 
 def _may_omit_intent(core: CoalitionCore, version: MaterializationRecord) -> bool:
-    """Whether a version's sidecar may omit the intent, because another output's has it: see `ITEMS_REPEATED`."""
-    intent = core.holdings.get(version.intent, Intent)
+    """Whether a version's sidecar may omit the intent, because another output's has it: see `INTENT_REPEAT_INTERVAL`."""
+    intent = core.record_set.get(version.intent, Intent)
     classes = intent.body.classes if intent is not None else ()
-    if sum(len(group.items) for group in classes) <= ITEMS_REPEATED:
+    if sum(len(group.items) for group in classes) <= INTENT_REPEAT_INTERVAL:
         return False
-    before = 0
+    offset = 0
     for group in classes:
-        place = group.find_partition_index(version.partition) if group.asset == version.asset else None
-        if place is not None and (before + place) % ITEMS_REPEATED == 0:
+        index = group.find_partition_index(version.partition) if group.asset == version.asset else None
+        if index is not None and (offset + index) % INTENT_REPEAT_INTERVAL == 0:
             return False
-        before += len(group.items)
+        offset += len(group.items)
     return True

@@ -30,7 +30,7 @@ from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.verified import AnyRecord, filter_by_body_type
 
 
-def record_verification(core: CoalitionCore, form: VerificationRequest) -> VerificationResponse:
+def record_verification(core: CoalitionCore, request: VerificationRequest) -> VerificationResponse:
     """Sign and publish this organization's verdict on any member's promoted version, even if it will not count.
 
     It `counts` only if it is a failure, and this organization may report on the version. The writer's node then reacts.
@@ -38,27 +38,29 @@ def record_verification(core: CoalitionCore, form: VerificationRequest) -> Verif
     Raises:
         Refused: `not_found`, `partition_missing`, `form_invalid`, `not_promoted`.
     """
-    version = get_version_record(core, resolve_record_id(core, form.name, form.partition))
+    version = get_version_record(core, resolve_record_id(core, request.name, request.partition))
     if version.header.outcome != "promoted":
         raise RequestRefusedError(
             "not_promoted",
             f"Version {version.id.hex()[:16]} is not committed (status: {version.header.outcome}), so it"
             " cannot be read.",
         )
-    checks = tuple(convert_reason_to_cause(term) for term in form.checks)
+    checks = tuple(convert_reason_to_cause(reason) for reason in request.checks)
     try:
-        record = sign_verification(core, version.record, checks, form.outcome)
+        record = sign_verification(core, version.record, checks, request.outcome)
     except (LocalProtocolError, DecodeError) as exc:
         raise RequestRefusedError("form_invalid", str(exc), 422) from exc
     core.publish([record])
-    report = core.holdings.get(record.id)
-    counts = report is not None and form.outcome == "failed" and is_report_authorized(core, report, version)
+    report = core.record_set.get(record.id)
+    counts = (
+        report is not None and request.outcome == "failed" and is_report_authorized(core, report, version)
+    )
     return VerificationResponse(
         verification=record.id.hex(),
         actuation=version.id.hex(),
         asset=version.body.asset,
         partition=version.body.partition,
-        outcome=form.outcome,
+        outcome=request.outcome,
         counts=counts,
     )
 
@@ -67,26 +69,28 @@ def sign_verification(
     core: CoalitionCore, version: SignedRecord, checks: tuple[Cause, ...], outcome: str
 ) -> SignedRecord:
     body, now = Verification(salt=NO_SALT, checks=checks), core.clock.now()
-    return core.identity.author.create_record(
+    return core.identity.signing_identity.create_record(
         "verification", body, now, subject=(version.id,), outcome=outcome, realm=version.header.realm
     )
 
 
 def record_check_in_coalitions(
-    core: CoalitionCore, form: CheckRequest, since: int | None = None
+    core: CoalitionCore, request: CheckRequest, since: int | None = None
 ) -> CheckResponse:
     """Record the result of a check in each coalition that has a record of the version, as `checked` does."""
-    version_id = parse_hex_id(form.actuation, "actuation")
+    version_id = parse_hex_id(request.actuation, "actuation")
     core = core.coalitions.find_core_with_record(version_id, core)
-    answer = record_check_result(core, form, since)
-    for coalition, twin in core.coalitions.find_counterpart_records(
+    response = record_check_result(core, request, since)
+    for coalition, counterpart in core.coalitions.find_counterpart_records(
         core, get_version_record(core, version_id)
     ):
-        record_check_result(coalition, replace(form, actuation=twin.id.hex()), since)
-    return answer
+        record_check_result(coalition, replace(request, actuation=counterpart.id.hex()), since)
+    return response
 
 
-def record_check_result(core: CoalitionCore, form: CheckRequest, since: int | None = None) -> CheckResponse:
+def record_check_result(
+    core: CoalitionCore, request: CheckRequest, since: int | None = None
+) -> CheckResponse:
     """Sign and publish the result of a check on a version. A failure below the severity `error` is only `observed`.
 
     If this node's key has signed the opposite result of the same check on this version, that report is withdrawn.
@@ -97,74 +101,78 @@ def record_check_result(core: CoalitionCore, form: CheckRequest, since: int | No
     Raises:
         Refused: `not_found`: the id is no version of this asset and partition; `form_invalid`.
     """
-    version = core.holdings.get(parse_hex_id(form.actuation, "actuation"), MaterializationRecord)
-    slot = (resolve_asset_id(core, form.asset), form.partition)
-    if version is None or (version.body.asset, version.body.partition) != slot:
+    version = core.record_set.get(parse_hex_id(request.actuation, "actuation"), MaterializationRecord)
+    asset_partition = (resolve_asset_id(core, request.asset), request.partition)
+    if version is None or (version.body.asset, version.body.partition) != asset_partition:
         raise RequestRefusedError(
-            "not_found", f"This node has no version {form.actuation[:16]} of {slot[0]}.", 404
+            "not_found", f"This node has no version {request.actuation[:16]} of {asset_partition[0]}.", 404
         )
-    if form.realm not in ("", PRODUCTION) and version.header.realm == PRODUCTION:
+    if request.realm not in ("", PRODUCTION) and version.header.realm == PRODUCTION:
         # A pull request's check must neither block a production version nor lift a block.
         return CheckResponse("", counts=False)
-    outcome = "passed" if form.passed else "failed" if form.severity == "error" else "observed"
-    parameters: dict[str, int | str] = {"check": form.check, "severity": form.severity}
+    outcome = "passed" if request.passed else "failed" if request.severity == "error" else "observed"
+    parameters: dict[str, int | str] = {"check": request.check, "severity": request.severity}
     now = core.clock.now()
-    same = _find_identical_result(core, version, outcome, parameters, since) if since is not None else None
-    if same is not None:
-        return CheckResponse(same.id.hex(), is_report_authorized(core, same, version))
-    opposites = _find_opposite_results(core, version, form)
+    identical = (
+        _find_identical_result(core, version, outcome, parameters, since) if since is not None else None
+    )
+    if identical is not None:
+        return CheckResponse(identical.id.hex(), is_report_authorized(core, identical, version))
+    opposites = _find_opposite_results(core, version, request)
     try:
         body = Observation(salt=NO_SALT, claim=ASSET_CHECK, parameters=parameters)
-        record = core.identity.author.create_record(
+        record = core.identity.signing_identity.create_record(
             "observation", body, now, subject=(version.id,), outcome=outcome, realm=version.header.realm
         )
     except (LocalProtocolError, DecodeError) as exc:
         raise RequestRefusedError("form_invalid", str(exc), 422) from exc
-    reason = "check_passed" if form.passed else "check_failed"
+    reason = "check_passed" if request.passed else "check_failed"
     core.publish([record, *(_sign_revocation(core, opposite, reason) for opposite in opposites)])
-    report = core.holdings.get(record.id)
+    report = core.record_set.get(record.id)
     return CheckResponse(record.id.hex(), report is not None and is_report_authorized(core, report, version))
 
 
 def _find_identical_result(
     core: CoalitionCore, version: AnyRecord, outcome: str, parameters: Mapping[str, int | str], since: int
 ) -> AnyRecord | None:
-    against, _ = find_adverse_records({version.id}, core.holdings)
-    same = [
+    adverse_records, _ = find_adverse_records({version.id}, core.record_set)
+    identical = [
         report
         for report in filter_by_body_type(
-            Observation, (*core.holdings.list_by_subject(version.id), *against.values())
+            Observation, (*core.record_set.list_by_subject(version.id), *adverse_records.values())
         )
         if report.header.at >= since
-        and report.header.key == core.identity.author.signer.key_id
+        and report.header.key == core.identity.signing_identity.signer.key_id
         and report.header.outcome == outcome
         and (report.body.claim, dict(report.body.parameters)) == (ASSET_CHECK, parameters)
     ]
-    return max(same, key=lambda report: (report.header.at, report.id), default=None)
+    return max(identical, key=lambda report: (report.header.at, report.id), default=None)
 
 
-def _find_opposite_results(core: CoalitionCore, version: AnyRecord, form: CheckRequest) -> list[AnyRecord]:
+def _find_opposite_results(core: CoalitionCore, version: AnyRecord, request: CheckRequest) -> list[AnyRecord]:
     """The opposite results of the same check that this node has signed and not withdrawn."""
-    if form.passed:
-        reports, _ = find_adverse_records({version.id}, core.holdings)
+    if request.passed:
+        reports, _ = find_adverse_records({version.id}, core.record_set)
         withdrawn = collect_revoked_ids(reports.values())
     else:
-        about = core.holdings.list_by_subject(version.id)
-        reports = {report.id: report for report in about if report.header.outcome == "passed"}
-        withdrawn = collect_revoked_ids(core.holdings.list_adverse_records(reports))
+        related_records = core.record_set.list_by_subject(version.id)
+        reports = {report.id: report for report in related_records if report.header.outcome == "passed"}
+        withdrawn = collect_revoked_ids(core.record_set.list_adverse_records(reports))
     return [
         report
         for report in filter_by_body_type(Observation, reports.values())
-        if report.header.key == core.identity.author.signer.key_id
+        if report.header.key == core.identity.signing_identity.signer.key_id
         and report.body.claim == ASSET_CHECK
-        and report.body.parameters.get("check") == form.check
+        and report.body.parameters.get("check") == request.check
         and report.id not in withdrawn
     ]
 
 
 def _sign_revocation(core: CoalitionCore, report: AnyRecord, reason: str) -> SignedRecord:
     body = Revocation(salt=NO_SALT, reason=reason)
-    return core.identity.author.create_record("revocation", body, core.clock.now(), subject=(report.id,))
+    return core.identity.signing_identity.create_record(
+        "revocation", body, core.clock.now(), subject=(report.id,)
+    )
 
 
 def withdraw_report(core: CoalitionCore, record_id: bytes) -> WithdrawalResponse:
@@ -173,21 +181,21 @@ def withdraw_report(core: CoalitionCore, record_id: bytes) -> WithdrawalResponse
     Raises:
         Refused: `not_found`, or `not_its_author`: another key signed the report.
     """
-    report = core.holdings.get(record_id)
+    report = core.record_set.get(record_id)
     if report is None or not isinstance(report.body, Verification | Observation):
         raise RequestRefusedError(
             "not_found", f"This node has no verification with the ID {record_id.hex()[:16]}.", 404
         )
-    if report.header.key != core.identity.author.signer.key_id:
+    if report.header.key != core.identity.signing_identity.signer.key_id:
         raise RequestRefusedError(
             "not_its_author",
             f"The report was signed by {report.member} with a key other than this node's.",
             hint="Only a node that still uses the signing key can withdraw the report.",
         )
-    own_key = core.identity.author.signer.key_id
+    own_key = core.identity.signing_identity.signer.key_id
     revocations = [
         adverse.id
-        for adverse in core.holdings.list_adverse_records({report.id})
+        for adverse in core.record_set.list_adverse_records({report.id})
         if adverse.header.kind == "revocation" and adverse.header.key == own_key
     ]
     if revocations:

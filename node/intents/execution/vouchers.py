@@ -20,7 +20,7 @@ from comity.protocol.exchange.frames import DeclineFrame, RecordsFrame, VoucherR
 def build_voucher_access_request(
     core: CoalitionCore, crossings: Iterable[VoucherCandidate]
 ) -> AccessRequest[Literal["voucher"]]:
-    versions = core.holdings.get_all(
+    versions = core.record_set.get_all(
         (version_id for crossing in crossings for version_id in crossing.versions), MaterializationRecord
     )
     return AccessRequest("voucher", core, [(core, version) for version in versions])
@@ -32,7 +32,7 @@ def handle_voucher_request(core: CoalitionCore, request: VoucherRequestFrame) ->
     The statement must be of this epoch, end within `VOUCHER_S`, and name exactly these crossings. Their owners must
     agree, and the versions must be valid in all coalitions of this node.
     """
-    decline = find_reason_to_decline(core.holdings, request.statement, request.crossings, core.clock.now())
+    decline = find_reason_to_decline(core.record_set, request.statement, request.crossings, core.clock.now())
     if decline is not None:
         return decline
     try:
@@ -46,15 +46,15 @@ def handle_voucher_request(core: CoalitionCore, request: VoucherRequestFrame) ->
 
 
 def _sign_voucher(
-    cleared: AccessGrant[Literal["voucher"]], statement: VoucherStatement
+    grant: AccessGrant[Literal["voucher"]], statement: VoucherStatement
 ) -> RecordsFrame | DeclineFrame:
     """Sign this member's word. It is stored too, so the log shows what this organization has vouched for."""
-    core = cleared.request.core
-    certificate = core.holdings.get(core.identity.author.authority)
+    core = grant.request.core
+    certificate = core.record_set.get(core.identity.signing_identity.authority)
     if certificate is None:
         return DeclineFrame("starting")
-    word = sign_voucher_statement(
-        core.identity.author, statement, len(cleared.request.versions), core.clock.now()
+    signature = sign_voucher_statement(
+        core.identity.signing_identity, statement, len(grant.request.versions), core.clock.now()
     )
-    core.publish([word], ())
-    return RecordsFrame((word.to_bytes(), certificate.record.to_bytes()))
+    core.publish([signature], ())
+    return RecordsFrame((signature.to_bytes(), certificate.record.to_bytes()))

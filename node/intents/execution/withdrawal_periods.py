@@ -22,7 +22,7 @@ import structlog
 from comity.attestation.policy.rules import compile_rules
 from comity.attestation.state_machines.invalidation import get_retraction_outcomes, is_version_out_of_date
 from comity.node.access_checks.request import CoalitionVersion
-from comity.node.client.permit_values import LISTED_BYTES
+from comity.node.client.permit_values import LIST_HASH_BYTES
 from comity.node.client.problems import parse_hex_id
 from comity.node.clock import DAY_S
 from comity.node.core.core import CoalitionCore
@@ -45,7 +45,7 @@ from comity.protocol.bodies.governance import OwnerPolicy, Policy
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.decision_inputs.value_obligations import (
-    LISTS,
+    LIST_FILTERS,
     PERIOD,
     WITHOUT_LISTED,
     get_grace_period_days,
@@ -56,9 +56,9 @@ from comity.protocol.serialization.verified import VerifiedRecord, filter_by_bod
 
 log = structlog.get_logger("comity.node")
 
-FAILED_TOGETHER: Final = 32
+REPORT_BATCH_SIZE: Final = 32
 """Versions whose reports are synced together, before other work gets its turn."""
-READ_TOGETHER: Final = 200
+READ_BATCH_SIZE: Final = 200
 """Records that are read before other work gets its turn."""
 
 
@@ -108,19 +108,19 @@ class _ScanProgress:
 
     Attributes:
         places: the rows of each store that were read for a list.
-        regained: the versions that `_add_regained` has read.
+        regained: the versions that `_track_recovered_versions` has read.
         filtered: the versions that are not out of date yet.
-        began: the index of the newest list, with the result of `_period_start` for it.
+        began: the index of the newest list, with the result of `_find_period_start` for it.
         excludes: whether a change of a list excludes somebody.
     """
 
     revocations: int = -1
-    places: defaultdict[tuple[CoalitionCore, _ListVersion], set[int]] = field(
+    seen_rows: defaultdict[tuple[CoalitionCore, _ListVersion], set[int]] = field(
         default_factory=lambda: defaultdict(set)
     )
-    regained: set[tuple[str, bytes]] = field(default_factory=set[tuple[str, bytes]])
+    recovered: set[tuple[str, bytes]] = field(default_factory=set[tuple[str, bytes]])
     filtered: defaultdict[_ListUse, set[_FilteredOutput]] = field(default_factory=lambda: defaultdict(set))
-    began: dict[_ListUse, tuple[bytes, int | None]] = field(
+    period_starts: dict[_ListUse, tuple[bytes, int | None]] = field(
         default_factory=dict[_ListUse, tuple[bytes, int | None]]
     )
     excludes: dict[_ListChange, bool] = field(default_factory=dict[_ListChange, bool])
@@ -132,36 +132,49 @@ _PROGRESS: Final = WeakKeyDictionary[object, _ScanProgress]()
 def list_index_salts(core: CoalitionCore, home: NodeDirectory, start: str, partition: str) -> list[str]:
     """The salts that the index of a new version may have. A list keeps that of its last version, which comes first."""
     start_id, salts = parse_hex_id(start, "start"), [subject_indexes.compute_index_salt(start, partition)]
-    started = (
+    start_record = (
         None
         if partition
-        else core.coalitions.find_core_with_record(start_id, core).holdings.get(start_id, Start)
+        else core.coalitions.find_core_with_record(start_id, core).record_set.get(start_id, Start)
     )
-    if started is None or started.body.asset not in _find_referenced_lists(core, "_listed"):
+    if start_record is None or start_record.body.asset not in _find_referenced_lists(core, "_listed"):
         return salts
-    before = find_latest_input_version(core.coalitions, started.body.asset, "", started.header.realm)
-    indexes = (version.body.subjects for version in (before.records.values() if before else ()))
+    previous = find_latest_input_version(
+        core.coalitions, start_record.body.asset, "", start_record.header.realm
+    )
+    indexes = (version.body.subjects for version in (previous.records.values() if previous else ()))
     headings = (subject_indexes.read_index_header(home, index) for index in indexes if index is not None)
     return [*(heading.salt for heading in headings if heading is not None), *salts]
 
 
-def _find_referenced_lists(core: CoalitionCore, word: str) -> set[str]:
+def _find_referenced_lists(core: CoalitionCore, substring: str) -> set[str]:
     """The lists of all policies and owners' rules, in force or not, whose text contains `word`."""
-    holdings = [coalition.holdings for coalition in core.coalitions]
-    texts = {policy.body.rules for held in holdings for policy in held.list_by_type(Policy)}
-    texts |= {policy.body.rules for held in holdings for policy in held.list_by_type(OwnerPolicy)}
+    record_sets = [coalition.record_set for coalition in core.coalitions]
+    texts = {policy.body.rules for record_set in record_sets for policy in record_set.list_by_type(Policy)}
+    texts |= {
+        policy.body.rules for record_set in record_sets for policy in record_set.list_by_type(OwnerPolicy)
+    }
     return {
-        resolve_asset_id(core, name) for text in texts if word in text for name in _parse_list_names(text)
+        resolve_asset_id(core, name)
+        for text in texts
+        if substring in text
+        for name in _parse_list_names(text)
     }
 
 
 @lru_cache(maxsize=256)
 def _parse_list_names(text: str) -> frozenset[str]:
     try:
-        terms = [term for rule in compile_rules(text).rules for term in rule.effects.obliges]
+        obligations = [
+            obligation for rule in compile_rules(text).rules for obligation in rule.effects.obliges
+        ]
     except DecodeError:
         return frozenset()
-    return frozenset(str(term.parameters.get("list")) for term in terms if term.code in LISTS)
+    return frozenset(
+        str(obligation.parameters.get("list"))
+        for obligation in obligations
+        if obligation.code in LIST_FILTERS
+    )
 
 
 def enforce_withdrawal_periods(core: CoalitionCore, home: NodeDirectory) -> Iterator[bool | None]:
@@ -172,18 +185,18 @@ def enforce_withdrawal_periods(core: CoalitionCore, home: NodeDirectory) -> Iter
     excluding. The period runs from the first exclusion, and is the shorter of those in the permit and in today's rules.
     """
     names = () if core.is_disk_reverted else sorted(_find_referenced_lists(core, PERIOD))
-    revocations = sum(coalition.holdings.state.count("revocation") for coalition in core.coalitions)
+    revocations = sum(coalition.record_set.state.count("revocation") for coalition in core.coalitions)
     progress = _PROGRESS.setdefault(core.coalitions, _ScanProgress())
     if progress.revocations != revocations:
         # A report may have been withdrawn, although the list still excludes somebody.
         progress = _PROGRESS[core.coalitions] = _ScanProgress(
-            revocations, began=progress.began, excludes=progress.excludes
+            revocations, period_starts=progress.period_starts, excludes=progress.excludes
         )
     for asset in names:
         versions = yield from _load_list_versions(core, asset)
         for number, list_version in enumerate(versions, 1):
             yield from _scan_filtered_outputs(core, progress, list_version)
-            if number % READ_TOGETHER == 0:
+            if number % READ_BATCH_SIZE == 0:
                 yield None
         if versions:
             _track_recovered_versions(core, progress, versions)
@@ -196,7 +209,7 @@ def _load_list_versions(core: CoalitionCore, asset: str) -> Generator[None, None
     by_slot: dict[VersionSlot, _ListVersion] = {}
     for coalition in core.coalitions:
         for page in iter_pages(
-            partial(coalition.store.list_versions, coalition.coalition, asset), READ_TOGETHER
+            partial(coalition.store.list_versions, coalition.coalition, asset), READ_BATCH_SIZE
         ):
             for row in page:
                 if row.member != core.identity.member:
@@ -219,16 +232,16 @@ def _scan_filtered_outputs(
 ) -> Iterator[None]:
     """Note the new records that name a version of a list as an input, also across a crossing."""
     for coalition in core.coalitions:
-        used = (
-            *coalition.holdings.get_committed_version_ids(list_version.slot),
+        input_ids = (
+            *coalition.record_set.get_committed_version_ids(list_version.slot),
             compute_crossing_key(coalition.coalition, list_version.slot),
         )
-        seen = progress.places[coalition, list_version]
-        places = sorted(coalition.store.find_reader_row_numbers(used) - seen)
-        for first in range(0, len(places), READ_TOGETHER):
-            for row in coalition.store.get_by_row_numbers(places[first : first + READ_TOGETHER]):
+        seen = progress.seen_rows[coalition, list_version]
+        row_ids = sorted(coalition.store.find_reader_row_numbers(input_ids) - seen)
+        for first in range(0, len(row_ids), READ_BATCH_SIZE):
+            for row in coalition.store.get_by_row_numbers(row_ids[first : first + READ_BATCH_SIZE]):
                 _track_filtered_output(coalition, progress, list_version, row)
-                seen.add(row.place)
+                seen.add(row.row_number)
             yield
 
 
@@ -242,9 +255,9 @@ def _track_filtered_output(
     if version is None or header is None or header.governance is None:
         return
     if _is_extract(version) or (header.outcome == "promoted" and not _is_out_of_date(core, row.id)):
-        for term in _select_obligations_using_list(core, header.governance.restrictions, list_version):
-            days = get_grace_period_days(term.code, term.parameters)
-            use = _ListUse(list_version, term.code, header.realm)
+        for obligation in _select_obligations_using_list(core, header.governance.restrictions, list_version):
+            days = get_grace_period_days(obligation.code, obligation.parameters)
+            use = _ListUse(list_version, obligation.code, header.realm)
             progress.filtered[use].add(_FilteredOutput(core, row.id, version.asset, days))
 
 
@@ -253,17 +266,17 @@ def _is_extract(version: MaterializationRecord) -> bool:
 
 
 def _is_out_of_date(core: CoalitionCore, version: bytes) -> bool:
-    return is_version_out_of_date(core.holdings, version, core.clock.now())
+    return is_version_out_of_date(core.record_set, version, core.clock.now())
 
 
 def _select_obligations_using_list(
-    core: CoalitionCore, terms: Iterable[Obligation], list_version: _ListVersion
+    core: CoalitionCore, obligations: Iterable[Obligation], list_version: _ListVersion
 ) -> list[Obligation]:
-    lists = (term for term in terms if term.code in LISTS)
+    lists = (obligation for obligation in obligations if obligation.code in LIST_FILTERS)
     return [
-        term
-        for term in lists
-        if resolve_asset_id(core, str(term.parameters.get("list"))) == list_version.asset
+        obligation
+        for obligation in lists
+        if resolve_asset_id(core, str(obligation.parameters.get("list"))) == list_version.asset
     ]
 
 
@@ -273,7 +286,7 @@ def _find_current_list_obligations(
     policies = (policy for coalition in core.coalitions.list_active_cores() for policy in coalition.policies)
     return _select_obligations_using_list(
         core,
-        (term for policy in policies for term in find_filter_list_obligations(policy, asset)),
+        (obligation for policy in policies for obligation in find_filter_list_obligations(policy, asset)),
         list_version,
     )
 
@@ -286,24 +299,24 @@ def _track_recovered_versions(
     They count as made under the list of the backup, if a rule in force can apply to their asset.
     """
     asset = versions[0].asset
-    for restore, coalition in product(core.restored.read(), core.coalitions):
+    for restore, coalition in product(core.restore_state.read_restores(), core.coalitions):
         find = partial(
             coalition.store.find_by_kind, "actuation", member=core.identity.member, since=restore.backup
         )
         before = (restore.at + 1, b"")
         while page := find(before=before):
             before = (page[-1].header.at, page[-1].id)
-            promoted = (record for record in page if record.header.outcome == "promoted")
-            lost = (record for record in promoted if not restore.is_before_record(record))
-            unread = (record.id for record in lost if (asset, record.id) not in progress.regained)
-            for version in coalition.holdings.get_all(unread, MaterializationRecord):
-                progress.regained.add((asset, version.id))
+            committed = (record for record in page if record.header.outcome == "promoted")
+            lost = (record for record in committed if not restore.is_before_record(record))
+            unread = (record.id for record in lost if (asset, record.id) not in progress.recovered)
+            for version in coalition.record_set.get_all(unread, MaterializationRecord):
+                progress.recovered.add((asset, version.id))
                 latest = min(version.header.at, restore.backup)
                 list_version = next(
                     (older for older in reversed(versions) if older.at <= latest), versions[0]
                 )
-                for term in _find_current_list_obligations(core, version.body.asset, list_version):
-                    use = _ListUse(list_version, term.code, version.header.realm)
+                for obligation in _find_current_list_obligations(core, version.body.asset, list_version):
+                    use = _ListUse(list_version, obligation.code, version.header.realm)
                     progress.filtered[use].add(
                         _FilteredOutput(coalition, version.id, version.body.asset, None)
                     )
@@ -323,8 +336,12 @@ def _enforce_periods_for_list(
     @cache
     def get_current_period_days(asset: str, code: str) -> int | None:
         """A rule may have got its period later. The node cannot tell which rule applied, so all have to name one."""
-        terms = _find_current_list_obligations(core, asset, versions[0])
-        lengths = [get_grace_period_days(code, term.parameters) for term in terms if term.code == code]
+        obligations = _find_current_list_obligations(core, asset, versions[0])
+        lengths = [
+            get_grace_period_days(code, obligation.parameters)
+            for obligation in obligations
+            if obligation.code == code
+        ]
         return None if None in lengths or not lengths else max(days or 0 for days in lengths)
 
     def iter_period_days(
@@ -339,7 +356,7 @@ def _enforce_periods_for_list(
             if lengths:
                 yield output, min(lengths)
 
-    standing = [version for version in versions if not _is_retracted(*version.record)]
+    valid_versions = [version for version in versions if not _is_retracted(*version.record)]
     now = core.clock.now()
     up_to_date: dict[tuple[str, tuple[str, str]], set[_ListVersion]] = {}
     for use, filtered in list(progress.filtered.items()):
@@ -348,7 +365,7 @@ def _enforce_periods_for_list(
             continue
         realms = (realm, applied.realm)
         if (code, realms) not in up_to_date:
-            visible = (version for version in standing if version.realm in realms)
+            visible = (version for version in valid_versions if version.realm in realms)
             up_to_date[code, realms] = yield from _find_versions_since_last_exclusion(
                 home, progress, visible, code
             )
@@ -357,19 +374,24 @@ def _enforce_periods_for_list(
         periods = dict(iter_period_days(filtered, code))
         if not periods:
             continue
-        later = [version for version in standing if version.slot > applied.slot and version.realm in realms]
+        later = [
+            version for version in valid_versions if version.slot > applied.slot and version.realm in realms
+        ]
         if not later or now < later[0].at + min(periods.values()) * DAY_S:
             continue
-        if use not in progress.began or progress.began[use][0] != later[-1].index:
-            progress.began[use] = later[-1].index, (yield from _find_period_start(home, applied, later, code))
-        _, began = progress.began[use]
-        if not began:
+        if use not in progress.period_starts or progress.period_starts[use][0] != later[-1].index:
+            progress.period_starts[use] = (
+                later[-1].index,
+                (yield from _find_period_start(home, applied, later, code)),
+            )
+        _, period_start = progress.period_starts[use]
+        if not period_start:
             continue
-        overdue = (output for output, days in periods.items() if now >= began + days * DAY_S)
-        ended = [output for output in overdue if not _is_extract_in_use(output)]
-        for first in range(0, len(ended), FAILED_TOGETHER):
-            _mark_out_of_date(ended[first : first + FAILED_TOGETHER])
-            filtered.difference_update(ended[first : first + FAILED_TOGETHER])
+        overdue = (output for output, days in periods.items() if now >= period_start + days * DAY_S)
+        expired = [output for output in overdue if not _is_extract_in_use(output)]
+        for first in range(0, len(expired), REPORT_BATCH_SIZE):
+            _mark_out_of_date(expired[first : first + REPORT_BATCH_SIZE])
+            filtered.difference_update(expired[first : first + REPORT_BATCH_SIZE])
             yield
 
 
@@ -381,20 +403,20 @@ def _find_versions_since_last_exclusion(
     A change excludes if it adds to a deny list, removes from an allow list, or cannot be compared.
     """
     history = list(versions)
-    for place in range(len(history) - 1, 0, -1):
-        old, new = history[place - 1], history[place]
+    for position in range(len(history) - 1, 0, -1):
+        old, new = history[position - 1], history[position]
         change = _ListChange(old.index, new.index, code)
         if change not in progress.excludes:
             progress.excludes[change] = _compute_newly_excluded(home, old, new, code) != set()
             yield
         if progress.excludes[change]:
-            return set(history[place:])
+            return set(history[position:])
     return set(history)
 
 
 def _is_retracted(core: CoalitionCore, version_id: bytes) -> bool:
-    version = core.holdings.get(version_id) if core.holdings.list_adverse_records({version_id}) else None
-    return version is not None and bool(get_retraction_outcomes(core.holdings, version))
+    version = core.record_set.get(version_id) if core.record_set.list_adverse_records({version_id}) else None
+    return version is not None and bool(get_retraction_outcomes(core.record_set, version))
 
 
 def _find_period_start(
@@ -429,30 +451,30 @@ def _compute_newly_excluded(
         return set()
     is_same_content = old.content is not None and old.content == new.content
     try:
-        new_index = subject_indexes.load_filter_list_values(home, new.index, in_any_spelling=False)
-        old_index = subject_indexes.load_filter_list_values(home, old.index, in_any_spelling=False)
+        new_index = subject_indexes.load_filter_list_values(home, new.index, match_any_spelling=False)
+        old_index = subject_indexes.load_filter_list_values(home, old.index, match_any_spelling=False)
     except ConfigError:
         return set() if is_same_content else None
     if new_index.key == old_index.key:
-        now, then = _split_hashes(new_index.hashes), _split_hashes(old_index.hashes)
-        return now - then if code == WITHOUT_LISTED else then - now
+        new_hashes, old_hashes = _split_hashes(new_index.hashes), _split_hashes(old_index.hashes)
+        return new_hashes - old_hashes if code == WITHOUT_LISTED else old_hashes - new_hashes
     # Hashes under different keys cannot be compared. But everybody who is newly excluded has to be in this index.
     candidates = new_index if code == WITHOUT_LISTED else old_index
     return set() if not candidates.hashes or is_same_content else None
 
 
 def _split_hashes(hashes: bytes) -> set[bytes]:
-    return {hashes[at : at + LISTED_BYTES] for at in range(0, len(hashes), LISTED_BYTES)}
+    return {hashes[at : at + LIST_HASH_BYTES] for at in range(0, len(hashes), LIST_HASH_BYTES)}
 
 
-def _mark_out_of_date(ended: Iterable[_FilteredOutput]) -> None:
+def _mark_out_of_date(expired: Iterable[_FilteredOutput]) -> None:
     """Publish a failed verification of some versions, in each coalition that has a record of them."""
     due: defaultdict[CoalitionCore, dict[bytes, VerifiedRecord[MaterializationRecord]]] = defaultdict(dict)
-    for filtered in ended:
-        for holder, version in _iter_affected_versions(filtered):
-            for coalition, twin in list_records_across_coalitions(holder, version):
-                if not _is_out_of_date(coalition, twin.id):
-                    due[coalition][twin.id] = twin
+    for filtered in expired:
+        for owning_coalition, version in _iter_affected_versions(filtered):
+            for coalition, counterpart in list_records_across_coalitions(owning_coalition, version):
+                if not _is_out_of_date(coalition, counterpart.id):
+                    due[coalition][counterpart.id] = counterpart
     for coalition, versions in due.items():
         coalition.publish([sign_out_of_date_report(coalition, version) for version in versions.values()])
         for version in versions.values():
@@ -463,7 +485,9 @@ def _is_extract_in_use(filtered: _FilteredOutput) -> bool:
     """Whether an agent may still make a version from an extract: its request is open, and under a day old."""
     core, requests = filtered.core, filtered.core.coalitions.agent_requests
     extract = (
-        core.holdings.get(filtered.id, MaterializationRecord) if get_extract_source(filtered.asset) else None
+        core.record_set.get(filtered.id, MaterializationRecord)
+        if get_extract_source(filtered.asset)
+        else None
     )
     request = requests.get(get_producing_run(core, extract.body).run) if extract and requests else None
     return request is not None and request.outcome == "begun" and core.clock.now() < request.at + DAY_S
@@ -471,7 +495,7 @@ def _is_extract_in_use(filtered: _FilteredOutput) -> bool:
 
 def _iter_affected_versions(filtered: _FilteredOutput) -> Iterator[CoalitionVersion]:
     """The version itself, or the version that an agent or a site has made from an extract."""
-    core, version = filtered.core, filtered.core.holdings.get(filtered.id, MaterializationRecord)
+    core, version = filtered.core, filtered.core.record_set.get(filtered.id, MaterializationRecord)
     if version is None:
         return
     if not _is_extract(version.body):
@@ -491,5 +515,5 @@ def _iter_affected_versions(filtered: _FilteredOutput) -> Iterator[CoalitionVers
                 (record for intent in intents for record in list_intent_execution_records(coalition, intent)),
             )
         else:
-            results = coalition.holdings.get_all([bytes.fromhex(request.version)], MaterializationRecord)
+            results = coalition.record_set.get_all([bytes.fromhex(request.version)], MaterializationRecord)
         yield from ((coalition, result) for result in results if result.header.outcome == "promoted")

@@ -47,7 +47,7 @@ from comity.node.intents.drafting.credentials_and_tickets import (
 )
 from comity.node.intents.drafting.drafts import is_governed, resolve_output_asset_ids
 from comity.node.intents.drafting.input_hints import format_missing_input_hint
-from comity.node.intents.runs.launches import WAITING
+from comity.node.intents.runs.launches import RETRYABLE_CODES
 from comity.node.messages.coded_reasons import (
     convert_cause_to_reason,
     convert_need_to_reason,
@@ -63,19 +63,19 @@ from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
-DAYS_KEPT: Final = 90
+RETENTION_DAYS: Final = 90
 """Days after which an observation is forgotten that was not made again."""
-GAP_S: Final = 180
+HEARTBEAT_GAP_S: Final = 180
 """The node notes every minute that it runs. After a longer gap than this, steps may have run unseen."""
-WORDS_MAX: Final = 500
+MESSAGE_CHARS_MAX: Final = 500
 """Characters of one reason."""
-INPUTS_KEPT_MAX: Final = 64
+STORED_INPUTS_MAX: Final = 64
 """Inputs that one observation names."""
-COLUMNS_KEPT_MAX: Final = 1_024
+STORED_COLUMNS_MAX: Final = 1_024
 """Columns without a class that one observation names."""
 RUNS_COUNTED_MAX: Final = 10_000
 """Assets and reasons of recent runs that are remembered, so that a retry counts nothing twice."""
-_STORE: Final = (
+_USE_VERSIONED_STORE_HINT: Final = (
     "use GovernedFilesIOManager or GovernedDuckDBIOManager for the asset, since they can roll back to the"
     " previous version and isolate results"
 )
@@ -88,61 +88,63 @@ class AuditModeCounter:
         self._counted: OrderedDict[tuple[str, ...], None] = OrderedDict()
 
     def record_step(
-        self, core: CoalitionCore, form: StepRequest, defaults: StepDefaults, reachable: Collection[str]
+        self, core: CoalitionCore, request: StepRequest, defaults: StepDefaults, reachable: Collection[str]
     ) -> None:
         """Judge a step in audit mode, and note its outcomes.
 
         Args:
             reachable: the members that could vote now, this node's own among them.
         """
-        if not form.outputs:
+        if not request.outputs:
             return
-        if is_governed(core, form):
+        if is_governed(core, request):
             by_asset = _collect_findings_by_asset(
-                core, form, get_coalition_defaults(core, defaults), frozenset(reachable)
+                core, request, get_coalition_defaults(core, defaults), frozenset(reachable)
             )
         else:
             declared = {
-                resolve_asset_id(core, out.asset): (out.columns or [])[:COLUMNS_KEPT_MAX]
-                for out in form.outputs
+                resolve_asset_id(core, out.asset): (out.columns or [])[:STORED_COLUMNS_MAX]
+                for out in request.outputs
             }
             by_asset = {
                 asset: [AuditModeOutcome(UNGOVERNED, CodedReason(""), unclassed=declared[asset])]
-                for asset in _list_recordable_outputs(core, form)
+                for asset in _list_recordable_outputs(core, request)
             }
-        now, noted, policy = (
+        now, recorded_at, policy = (
             core.clock.now(),
             core.clock.get_precise_time(),
             compute_active_policy_digest(core),
         )
-        read = {resolve_asset_id(core, entry.asset) for entry in form.inputs}
-        beside = sorted(name for name in read if (form.run, name) in self._counted)[:INPUTS_KEPT_MAX]
-        run_digest = sha256(form.run.encode())
-        partitions = Counter(resolve_asset_id(core, output.asset) for output in form.outputs)
+        read = {resolve_asset_id(core, entry.asset) for entry in request.inputs}
+        same_run_inputs = sorted(name for name in read if (request.run, name) in self._counted)[
+            :STORED_INPUTS_MAX
+        ]
+        run_digest = sha256(request.run.encode())
+        partitions = Counter(resolve_asset_id(core, output.asset) for output in request.outputs)
         with core.store.open_batch():
             _save_heartbeat(core, now)
-            for asset, reasons in by_asset.items():
-                self._remember_if_new(form.run, asset)
+            for asset, findings in by_asset.items():
+                self._remember_if_new(request.run, asset)
                 known = {
                     row.reason: decode_audit_mode_outcome(row) for row in core.store.list_observations(asset)
                 }
-                for seen in reasons:
-                    before = known.get(seen.reason_key, seen)
-                    is_new = self._remember_if_new(form.run, asset, seen.reason_key)
+                for finding in findings:
+                    before = known.get(finding.reason_key, finding)
+                    is_new = self._remember_if_new(request.run, asset, finding.reason_key)
                     is_new &= before.newest_run != run_digest
                     counted = msgspec.structs.replace(
-                        seen,
+                        finding,
                         runs=before.runs + is_new,
                         partitions=before.partitions + is_new * partitions[asset],
                         since=before.since or now,
-                        noted=noted,
-                        beside=beside,
-                        read=sorted(read)[:INPUTS_KEPT_MAX],
+                        noted=recorded_at,
+                        beside=same_run_inputs,
+                        read=sorted(read)[:STORED_INPUTS_MAX],
                         policy=policy,
                         newest_run=run_digest,
                     )
                     state = msgspec.json.encode(counted)
-                    core.store.save_observation(ObservationRow(asset, seen.reason_key, state, now))
+                    core.store.save_observation(ObservationRow(asset, finding.reason_key, state, now))
 
     def _remember_if_new(self, *key: str) -> bool:
         """Whether a reason is new in a run. The retries of a step, and the ops of a graph, find the same again."""
@@ -153,17 +155,17 @@ class AuditModeCounter:
         return is_new
 
 
-def record_contact_columns(core: CoalitionCore, form: ContactColumns) -> ContactColumns:
+def record_contact_columns(core: CoalitionCore, request: ContactColumns) -> ContactColumns:
     """Add columns whose values look personal to the observations of an asset. Its next run begins without them."""
-    if not form.asset.isprintable():
-        return form
+    if not request.asset.isprintable():
+        return request
     for coalition in core.coalitions.list_active_cores():
-        for row in coalition.store.list_observations(resolve_asset_id(coalition, form.asset)):
-            seen = decode_audit_mode_outcome(row)
-            contacts = dict(islice({**seen.contacts, **form.columns}.items(), COLUMNS_KEPT_MAX))
-            state = msgspec.json.encode(msgspec.structs.replace(seen, contacts=contacts))
+        for row in coalition.store.list_observations(resolve_asset_id(coalition, request.asset)):
+            finding = decode_audit_mode_outcome(row)
+            contacts = dict(islice({**finding.contacts, **request.columns}.items(), STORED_COLUMNS_MAX))
+            state = msgspec.json.encode(msgspec.structs.replace(finding, contacts=contacts))
             coalition.store.save_observation(ObservationRow(row.asset, row.reason, state, row.updated))
-    return form
+    return request
 
 
 def record_audit_mode_heartbeat(core: CoalitionCore) -> None:
@@ -171,191 +173,208 @@ def record_audit_mode_heartbeat(core: CoalitionCore) -> None:
     now = core.clock.now()
     if not core.read_audit_mode().patterns:
         if core.store.list_observations():
-            core.store.delete_old_observations(now - DAYS_KEPT * 86_400)
+            core.store.delete_old_observations(now - RETENTION_DAYS * 86_400)
         return
     with core.store.open_batch():
         _save_heartbeat(core, now)
-        core.store.delete_old_observations(now - DAYS_KEPT * 86_400)
+        core.store.delete_old_observations(now - RETENTION_DAYS * 86_400)
 
 
 def _save_heartbeat(core: CoalitionCore, now: int) -> None:
     """Note that steps are seen now, and the time before in which none could be seen."""
     last = next((row.updated for row in core.store.list_observations("") if row.reason == ALIVE), now)
-    if now - last > GAP_S:
+    if now - last > HEARTBEAT_GAP_S:
         core.store.save_observation(ObservationRow("", f"{GAP} {last}", b"", now))
     core.store.save_observation(ObservationRow("", ALIVE, b"", now))
 
 
-def _list_recordable_outputs(core: CoalitionCore, form: StepRequest) -> list[str]:
+def _list_recordable_outputs(core: CoalitionCore, request: StepRequest) -> list[str]:
     """The assets that a step makes, by their whole ids. Those that no record could name are left out."""
     return sorted(
-        {name for name in resolve_output_asset_ids(core, form).values() if len(name) <= NAME_BYTES_MAX}
+        {name for name in resolve_output_asset_ids(core, request).values() if len(name) <= NAME_BYTES_MAX}
     )
 
 
 def _collect_findings_by_asset(
-    core: CoalitionCore, form: StepRequest, defaults: StepDefaults, reachable: frozenset[str]
+    core: CoalitionCore, request: StepRequest, defaults: StepDefaults, reachable: frozenset[str]
 ) -> dict[str, list[AuditModeOutcome]]:
     """By asset that a step makes: the reasons why it would not simply have been made, or that there are none."""
-    read = {resolve_asset_id(core, entry.asset) for entry in form.inputs}
-    observed = {
+    read = {resolve_asset_id(core, entry.asset) for entry in request.inputs}
+    audit_mode_inputs = {
         name: state for name in read if (state := get_predicted_governance_state(core, name)) is not None
     }
-    others = [entry for entry in form.inputs if resolve_asset_id(core, entry.asset) not in observed]
-    missing = find_missing_input_partitions(core, replace(form, inputs=others))
-    supposed = {**dict.fromkeys(missing), **observed}
-    common = [_build_missing_input_finding(core, form, *min(missing.items()))] if missing else []
-    judged: dict[str, list[AuditModeOutcome]] = {}
+    others = [
+        entry for entry in request.inputs if resolve_asset_id(core, entry.asset) not in audit_mode_inputs
+    ]
+    missing = find_missing_input_partitions(core, replace(request, inputs=others))
+    assumed_inputs = {**dict.fromkeys(missing), **audit_mode_inputs}
+    common_findings = [_build_missing_input_finding(core, request, *min(missing.items()))] if missing else []
+    findings_by_asset: dict[str, list[AuditModeOutcome]] = {}
     try:
-        judged = _evaluate_assets(core, form, defaults, reachable, supposed, common)
-        kept = [replace(output, reversible=True, isolates=True) for output in form.outputs]
-        if kept != form.outputs and any(seen.cause.code for reasons in judged.values() for seen in reasons):
+        findings_by_asset = _evaluate_assets(
+            core, request, defaults, reachable, assumed_inputs, common_findings
+        )
+        versioned_outputs = [replace(output, reversible=True, isolates=True) for output in request.outputs]
+        if versioned_outputs != request.outputs and any(
+            finding.cause.code for findings in findings_by_asset.values() for finding in findings
+        ):
             with contextlib.suppress(RequestRefusedError):
-                other = _evaluate_assets(
-                    core, replace(form, outputs=kept), defaults, reachable, supposed, common
+                versioned_store_findings = _evaluate_assets(
+                    core,
+                    replace(request, outputs=versioned_outputs),
+                    defaults,
+                    reachable,
+                    assumed_inputs,
+                    common_findings,
                 )
-                judged = {
-                    asset: _add_versioned_store_hints(reasons, other[asset])
-                    for asset, reasons in judged.items()
+                findings_by_asset = {
+                    asset: _add_versioned_store_hints(findings, versioned_store_findings[asset])
+                    for asset, findings in findings_by_asset.items()
                 }
     except RequestRefusedError as exc:
-        outcome = "defer" if exc.code in WAITING else "refuse"
-        cause = CodedReason(exc.code, message=format_clause(exc.message)[:WORDS_MAX])
-        common.append(AuditModeOutcome(outcome, cause, hint=exc.hint[:WORDS_MAX]))
-    inputs = sorted(observed)[:INPUTS_KEPT_MAX]
-    in_own_store = {resolve_asset_id(core, output.asset) for output in form.outputs if not output.isolates}
-    made_from = {name: _find_outputs_derived_from(core, form, name) for name in inputs}
+        outcome = "defer" if exc.code in RETRYABLE_CODES else "refuse"
+        cause = CodedReason(exc.code, message=format_clause(exc.message)[:MESSAGE_CHARS_MAX])
+        common_findings.append(AuditModeOutcome(outcome, cause, hint=exc.hint[:MESSAGE_CHARS_MAX]))
+    inputs = sorted(audit_mode_inputs)[:STORED_INPUTS_MAX]
+    in_own_store = {resolve_asset_id(core, output.asset) for output in request.outputs if not output.isolates}
+    derived_outputs = {name: _find_outputs_derived_from(core, request, name) for name in inputs}
     return {
         asset: [
             msgspec.structs.replace(
-                seen,
+                finding,
                 inputs=inputs,
-                of_others=[name for name in inputs if asset not in made_from[name]],
+                of_others=[name for name in inputs if asset not in derived_outputs[name]],
                 own_store=asset in in_own_store,
             )
-            for seen in judged.get(asset, common)
+            for finding in findings_by_asset.get(asset, common_findings)
         ]
-        for asset in _list_recordable_outputs(core, form)
+        for asset in _list_recordable_outputs(core, request)
     }
 
 
-def _find_outputs_derived_from(core: CoalitionCore, form: StepRequest, name: str) -> set[str]:
+def _find_outputs_derived_from(core: CoalitionCore, request: StepRequest, name: str) -> set[str]:
     """The assets of a step that are made from an input, also through other assets of the step."""
     readers: defaultdict[str, set[str]] = defaultdict(set)
-    for output in form.outputs:
+    for output in request.outputs:
         # An output that names no inputs is made from all of them.
         for read in (
             {name} if output.reads is None else {resolve_asset_id(core, source) for source in output.reads}
         ):
             readers[read].add(resolve_asset_id(core, output.asset))
-    derived, waiting = set[str](), [name]
-    while waiting:
-        below = readers[waiting.pop()] - derived
-        derived |= below
-        waiting += below
+    derived, pending = set[str](), [name]
+    while pending:
+        downstream = readers[pending.pop()] - derived
+        derived |= downstream
+        pending += downstream
     return derived
 
 
 def _build_missing_input_finding(
-    core: CoalitionCore, form: StepRequest, asset: str, partitions: list[str]
+    core: CoalitionCore, request: StepRequest, asset: str, partitions: list[str]
 ) -> AuditModeOutcome:
     """The reason that an input has no lineage, and was not made in audit mode either."""
     first, count = partitions[0], len(partitions)
-    slots = f"{asset}@{first}" if first else asset
-    message = f"{slots} has no lineage"
+    asset_label = f"{asset}@{first}" if first else asset
+    message = f"{asset_label} has no lineage"
     if count > 1:
         message = f"{count} partitions of {asset}, such as {first}, have no lineage"
     cause = CodedReason("input_without_lineage", {"asset": asset, "partition": first}, message=message)
-    if core.holdings.epoch.find_asset_writer(asset) == core.identity.member:
+    if core.record_set.epoch.find_asset_writer(asset) == core.identity.member:
         return AuditModeOutcome("defer", cause)
-    realm = predict_environment(core, form.credential, form.ticket)
+    realm = predict_environment(core, request.credential, request.ticket)
     return AuditModeOutcome("defer", cause, hint=format_missing_input_hint(core, asset, realm))
 
 
 def _add_versioned_store_hints(
-    reasons: list[AuditModeOutcome], in_versions: list[AuditModeOutcome]
+    findings: list[AuditModeOutcome], versioned_store_findings: list[AuditModeOutcome]
 ) -> list[AuditModeOutcome]:
     """The reasons against an asset, with advice for each that a store of versions would solve."""
-    left = {seen.reason_key for seen in in_versions}
+    remaining_reasons = {finding.reason_key for finding in versioned_store_findings}
     return [
-        seen if seen.reason_key in left else msgspec.structs.replace(seen, hint=_STORE) for seen in reasons
+        finding
+        if finding.reason_key in remaining_reasons
+        else msgspec.structs.replace(finding, hint=_USE_VERSIONED_STORE_HINT)
+        for finding in findings
     ]
 
 
 def _evaluate_assets(
     core: CoalitionCore,
-    form: StepRequest,
+    request: StepRequest,
     defaults: StepDefaults,
     reachable: frozenset[str],
-    supposed: Mapping[str, GovernanceState | None],
-    common: Sequence[AuditModeOutcome],
+    assumed_inputs: Mapping[str, GovernanceState | None],
+    common_findings: Sequence[AuditModeOutcome],
 ) -> dict[str, list[AuditModeOutcome]]:
     """This node's own judgement on each asset of a step, and the reasons that all have in common.
 
     Other members may judge otherwise.
     """
-    case, chosen = build_hypothetical_context(core, form, defaults, supposed)
-    judgement = evaluate_vote_request(case)
-    if isinstance(judgement, EvaluationFault):
-        fault = AuditModeOutcome("defer", CodedReason(judgement.code, message=judgement.detail))
-        return {group.asset: [fault, *common] for group in case.intent.body.classes}
-    reach = compute_reachability_limits(core, judgement, reachable)
-    common = [
-        *(AuditModeOutcome(reach.outcome or "defer", cause, list(reach.needs)) for cause in reach.causes),
-        *common,
+    context, chosen = build_hypothetical_context(core, request, defaults, assumed_inputs)
+    evaluation = evaluate_vote_request(context)
+    if isinstance(evaluation, EvaluationFault):
+        fault = AuditModeOutcome("defer", CodedReason(evaluation.code, message=evaluation.detail))
+        return {group.asset: [fault, *common_findings] for group in context.intent.body.classes}
+    limits = compute_reachability_limits(core, evaluation, reachable)
+    common_findings = [
+        *(AuditModeOutcome(limits.outcome or "defer", cause, list(limits.needs)) for cause in limits.causes),
+        *common_findings,
     ]
     if chosen.way != "staged":
         message = (
             f"its purpose uses the execution mode {chosen.way}, so the result would not be visible to the"
             " asset's readers"
         )
-        common.append(
+        common_findings.append(
             AuditModeOutcome("restrict", CodedReason("kept_apart", {"way": chosen.way}, message=message))
         )
-    reads_governed = is_governed(core, replace(form, outputs=[]))
+    reads_governed = is_governed(core, replace(request, outputs=[]))
     by_asset: dict[str, list[AuditModeOutcome]] = {}
-    for group, judged_class in zip(case.intent.body.classes, judgement.classes, strict=True):
-        restrictions = merge_reasons(judged_class.state.restrictions, judged_class.outcome.obligations)
-        state = encode(msgspec.structs.replace(judged_class.state, restrictions=restrictions))
-        covered = reads_governed or case.governance.is_governed(group.asset)
-        reasons = [*_iter_outcome_findings(core, case, group, judged_class.outcome), *common] or [
-            AuditModeOutcome("execute" if covered else UNGOVERNED, CodedReason(""))
-        ]
-        unclassed = _list_unclassified_columns(case, group, judged_class)
+    for group, group_evaluation in zip(context.intent.body.classes, evaluation.classes, strict=True):
+        restrictions = merge_reasons(
+            group_evaluation.state.restrictions, group_evaluation.outcome.obligations
+        )
+        state = encode(msgspec.structs.replace(group_evaluation.state, restrictions=restrictions))
+        covered = reads_governed or context.governance.is_governed(group.asset)
+        findings = [
+            *_iter_outcome_findings(core, context, group, group_evaluation.outcome),
+            *common_findings,
+        ] or [AuditModeOutcome("execute" if covered else UNGOVERNED, CodedReason(""))]
+        unclassified = _list_unclassified_columns(context, group, group_evaluation)
         by_asset[group.asset] = [
-            msgspec.structs.replace(seen, state=state, unclassed=unclassed) for seen in reasons
+            msgspec.structs.replace(finding, state=state, unclassed=unclassified) for finding in findings
         ]
     return by_asset
 
 
 def _list_unclassified_columns(
-    case: EvaluationContext, group: PartitionGroup, judged: GroupEvaluation
+    context: EvaluationContext, group: PartitionGroup, group_evaluation: GroupEvaluation
 ) -> list[str]:
     """The columns of an output that would be written and have no class. Empty if it is refused or deferred."""
     listed = {
-        column.name for rule in case.governance.list_asset_rules(group.asset) for column in rule.columns
+        column.name for rule in context.governance.list_asset_rules(group.asset) for column in rule.columns
     }
-    kept = list_columns_in_extent(judged.outcome.extent, group.columns)
-    labels = get_column_labels(case.governance, judged.state.column_classes, kept)
-    unclassed = [unescape_column_name(name) for name in labels if not labels[name] and name not in listed]
-    return unclassed[:COLUMNS_KEPT_MAX]
+    written_columns = list_columns_in_extent(group_evaluation.outcome.extent, group.columns)
+    labels = get_column_labels(context.governance, group_evaluation.state.column_classes, written_columns)
+    unclassified = [unescape_column_name(name) for name in labels if not labels[name] and name not in listed]
+    return unclassified[:STORED_COLUMNS_MAX]
 
 
 def _iter_outcome_findings(
-    core: CoalitionCore, case: EvaluationContext, group: PartitionGroup, class_outcome: Outcome
+    core: CoalitionCore, context: EvaluationContext, group: PartitionGroup, group_outcome: Outcome
 ) -> Iterator[AuditModeOutcome]:
-    if class_outcome.mode is OutcomeKind.EXECUTE:
+    if group_outcome.mode is OutcomeKind.EXECUTE:
         return
-    needs = [convert_need_to_reason(need) for need in class_outcome.needs]
-    sentences = core.get_rule_explanations()
-    for mode, cause in rank_causes_by_outcome(core, class_outcome.causes):
+    needs = [convert_need_to_reason(need) for need in group_outcome.needs]
+    rule_messages = core.get_rule_explanations()
+    for mode, cause in rank_causes_by_outcome(core, group_outcome.causes):
         # A rule that restricts goes on doing so when nothing else stops the step.
-        outcome = class_outcome.mode if mode is OutcomeKind.EXECUTE else mode
-        yield AuditModeOutcome(outcome.value, convert_cause_to_reason(cause, sentences), needs)
-    if not class_outcome.causes:
-        yield AuditModeOutcome(class_outcome.mode.value, CodedReason(class_outcome.mode), needs)
-    doubts = list_counting_warnings(case, group, class_outcome.obligations)
-    for number, obligation in enumerate(class_outcome.obligations):
-        term = convert_obligation_to_reason(obligation)
-        message = "; ".join((describe_obligation(term), *(doubts if not number else ())))
-        yield AuditModeOutcome(OutcomeKind.RESTRICT.value, replace(term, message=message))
+        outcome = group_outcome.mode if mode is OutcomeKind.EXECUTE else mode
+        yield AuditModeOutcome(outcome.value, convert_cause_to_reason(cause, rule_messages), needs)
+    if not group_outcome.causes:
+        yield AuditModeOutcome(group_outcome.mode.value, CodedReason(group_outcome.mode), needs)
+    warnings = list_counting_warnings(context, group, group_outcome.obligations)
+    for number, obligation in enumerate(group_outcome.obligations):
+        reason = convert_obligation_to_reason(obligation)
+        message = "; ".join((describe_obligation(reason), *(warnings if not number else ())))
+        yield AuditModeOutcome(OutcomeKind.RESTRICT.value, replace(reason, message=message))

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from comity.attestation.state_machines.tracked_intent import UNDECIDED
+from comity.attestation.state_machines.tracked_intent import UNDECIDED_STATUSES
 from comity.node.client.launch_schemas import AbandonRunResponse, HeldRunStatus, LaunchRequest, LaunchStepSpec
 from comity.node.client.step_schemas import CodedReason, StepRequest, StepResponse
 from comity.node.core.core import CoalitionCore
@@ -23,7 +23,7 @@ from comity.node.core.heads import is_intent_outdated
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.evidence import has_device_evidence, uses_challenges
 from comity.node.derived_state.held_run_lookup import (
-    UNHEARD_S_MAX,
+    UNPOLLED_S_MAX,
     HeldRun,
     HeldStep,
     decode_held_run,
@@ -32,7 +32,7 @@ from comity.node.derived_state.held_run_lookup import (
     list_held_runs,
 )
 from comity.node.derived_state.intent_status import has_conflicting_outputs
-from comity.node.derived_state.step_responses import UNGOVERNED, UNSETTLED, WITHDRAWN
+from comity.node.derived_state.step_responses import PENDING_OUTCOMES, UNGOVERNED_RESPONSE, WITHDRAWN_CAUSE
 from comity.node.intents.deciding.decisions import resolve_step_decision
 from comity.node.intents.deciding.intent_submission import withdraw_intent
 from comity.node.intents.drafting.coalition_drafts import find_unavailable_inputs
@@ -43,11 +43,11 @@ from comity.protocol.bodies.execution import Intent
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
 
-HEARD_EVERY_S: Final = 3_600
+POLL_SAVE_INTERVAL_S: Final = 3_600
 """The least time between two notes in the store that a queue has asked for a run. The queue asks every second."""
-WAITED_FOR_S: Final = 900
+REQUESTER_WAIT_S: Final = 900
 """How long after the signing of an intent the program that asked may still wait: ten minutes, and it may be late."""
-LACKING_MAX: Final = 64
+WATCHED_INPUTS_MAX: Final = 64
 """Inputs of one step that are looked for while it waits. With more, its run is asked for again from time to time."""
 PARTITIONS_LISTED_MAX: Final = 8
 """Partitions of one asset that are shown."""
@@ -57,71 +57,79 @@ PARTITIONS_LISTED_MAX: Final = 8
 
 
 def update_held_run(
-    core: CoalitionCore, form: LaunchRequest, answers: Iterable[tuple[LaunchStepSpec, StepResponse]]
+    core: CoalitionCore, request: LaunchRequest, responses: Iterable[tuple[LaunchStepSpec, StepResponse]]
 ) -> str:
     """Remember what a run waits for if it is held from now on, and forget a run that goes on.
 
     Returns the run that waits for the same already, if nobody started this one by hand. Then this one is not to be
     held.
     """
-    answered = list(answers)
-    known, origin = find_held_run(core, form.run), form.continues or form.run
-    whose = frozenset((origin, *form.resumes))
-    before = _collect_intent_ids(known.steps) if known is not None else frozenset[str]()
-    now = frozenset(reply.intent for _, reply in answered if reply.intent)
-    if not form.holds or all(reply.outcome not in UNSETTLED for _, reply in answered):
-        get_held_run_store(core).delete_run(form.run)
-        withdraw_orphaned_intents(core, whose, before - now)
+    step_responses = list(responses)
+    stored_run, origin = find_held_run(core, request.run), request.continues or request.run
+    run_ids = frozenset((origin, *request.resumes))
+    previous_intents = _collect_intent_ids(stored_run.steps) if stored_run is not None else frozenset[str]()
+    current_intents = frozenset(response.intent for _, response in step_responses if response.intent)
+    if not request.holds or all(response.outcome not in PENDING_OUTCOMES for _, response in step_responses):
+        get_held_run_store(core).delete_run(request.run)
+        withdraw_orphaned_intents(core, run_ids, previous_intents - current_intents)
         return ""
-    since = known.since if known is not None else core.clock.now()
-    same = _compute_run_dedup_key(form, answered)
-    other = _find_duplicate_held_run(core, form, same, since, known) if form.recurring else ""
-    if other:
-        get_held_run_store(core).delete_run(form.run)
-        withdraw_orphaned_intents(core, whose, before | now)
-        return other
-    realm = predict_environment(core, form.credential, form.ticket)
+    since = stored_run.since if stored_run is not None else core.clock.now()
+    dedup_key = _compute_run_dedup_key(request, step_responses)
+    duplicate_run = (
+        _find_duplicate_held_run(core, request, dedup_key, since, stored_run) if request.recurring else ""
+    )
+    if duplicate_run:
+        get_held_run_store(core).delete_run(request.run)
+        withdraw_orphaned_intents(core, run_ids, previous_intents | current_intents)
+        return duplicate_run
+    realm = predict_environment(core, request.credential, request.ticket)
     steps = [
-        _build_held_step(core, unit, reply, realm)
-        for unit, reply in answered
-        if reply.outcome != "ungoverned"
+        _build_held_step(core, launched_step, response, realm)
+        for launched_step, response in step_responses
+        if response.outcome != "ungoverned"
     ]
-    makes = {
-        resolve_asset_id(core, output.asset) for unit in (*form.steps, *form.later) for output in unit.outputs
+    output_assets = {
+        resolve_asset_id(core, output.asset)
+        for launched_step in (*request.steps, *request.later)
+        for output in launched_step.outputs
     }
     # Somebody may sign while the run is asked for without a ticket.
-    ticket = known.ticket if known is not None and len(known.ticket) > len(form.ticket) else ""
-    purposes = {unit.purpose or form.purpose for unit in (*form.steps, *form.later)}
-    held = HeldRun(
-        form.run,
+    ticket = (
+        stored_run.ticket if stored_run is not None and len(stored_run.ticket) > len(request.ticket) else ""
+    )
+    purposes = {
+        launched_step.purpose or request.purpose for launched_step in (*request.steps, *request.later)
+    }
+    run_state = HeldRun(
+        request.run,
         origin,
-        form.job,
-        form.purpose,
+        request.job,
+        request.purpose,
         since,
         steps,
-        form.resumes,
-        sorted(makes),
+        request.resumes,
+        sorted(output_assets),
         ticket,
         purposes=len(purposes) > 1,
-        asked_with=form.ticket,
-        has_device=any(has_device_evidence(c, form.context) for c in core.coalitions),
+        asked_with=request.ticket,
+        has_device=any(has_device_evidence(c, request.context) for c in core.coalitions),
     )
-    state, updated = msgspec.json.encode(held), core.clock.now()
-    get_held_run_store(core).save_run(RunRow(form.run, same=same, state=state, updated=updated))
+    state, updated = msgspec.json.encode(run_state), core.clock.now()
+    get_held_run_store(core).save_run(RunRow(request.run, same=dedup_key, state=state, updated=updated))
     # The run has waited for these intents until now. Their inputs have newer versions.
-    withdraw_orphaned_intents(core, whose, before - now)
+    withdraw_orphaned_intents(core, run_ids, previous_intents - current_intents)
     return ""
 
 
 def _find_duplicate_held_run(
-    core: CoalitionCore, form: LaunchRequest, same: bytes, since: int, known: HeldRun | None
+    core: CoalitionCore, request: LaunchRequest, dedup_key: bytes, since: int, stored_run: HeldRun | None
 ) -> str:
     """The run that waits for the same and did so first; empty if there is none."""
-    heard = core.clock.now() - UNHEARD_S_MAX
-    for row in get_held_run_store(core).list_runs(same=same):
+    polled_since = core.clock.now() - UNPOLLED_S_MAX
+    for row in get_held_run_store(core).list_runs(same=dedup_key):
         other = decode_held_run(row)
-        earlier = known is None or (other.since, other.run) < (since, form.run)
-        if other.run != form.run and earlier and row.updated >= heard:
+        earlier = stored_run is None or (other.since, other.run) < (since, request.run)
+        if other.run != request.run and earlier and row.updated >= polled_since:
             return other.run
     return ""
 
@@ -133,21 +141,21 @@ def cancel_held_run(core: CoalitionCore, run: str) -> AbandonRunResponse:
     such run ends. An intent that belongs to a run which is not held stays, because its step waits for the decision by
     itself.
     """
-    held = find_held_run(core, run)
-    if held is None:
+    run_state = find_held_run(core, run)
+    if run_state is None:
         return AbandonRunResponse([])
     get_held_run_store(core).delete_run(run)
     return AbandonRunResponse(
-        withdraw_orphaned_intents(core, held.intent_owner_runs, _collect_intent_ids(held.steps))
+        withdraw_orphaned_intents(core, run_state.intent_owner_runs, _collect_intent_ids(run_state.steps))
     )
 
 
-def save_held_run_ticket(core: CoalitionCore, held: HeldRun, ticket: SignedRecord) -> None:
+def save_held_run_ticket(core: CoalitionCore, run_state: HeldRun, ticket: SignedRecord) -> None:
     """Remember that somebody has signed a launch ticket for a held run. The queue asks for the run again with it."""
-    row = get_held_run_store(core).get_run(held.run)
+    row = get_held_run_store(core).get_run(run_state.run)
     if row is not None:
-        before = base64.b64decode(held.ticket or held.asked_with)
-        signed = replace(held, ticket=base64.b64encode(before + ticket.to_bytes()).decode())
+        existing_tickets = base64.b64decode(run_state.ticket or run_state.asked_with)
+        signed = replace(run_state, ticket=base64.b64encode(existing_tickets + ticket.to_bytes()).decode())
         get_held_run_store(core).save_run(replace(row, state=msgspec.json.encode(signed)))
 
 
@@ -156,7 +164,7 @@ def _collect_intent_ids(steps: Iterable[HeldStep]) -> frozenset[str]:
 
 
 def withdraw_orphaned_intents(
-    core: CoalitionCore, whose: frozenset[str], intents: frozenset[str]
+    core: CoalitionCore, run_ids: frozenset[str], intents: frozenset[str]
 ) -> list[str]:
     """Withdraw the undecided ones of some intents if they belong to the runs `whose` and no held run waits for them.
 
@@ -164,19 +172,29 @@ def withdraw_orphaned_intents(
     """
     if not intents:
         return []
-    heir_of = {intent: other for other in list_held_runs(core) for intent in _collect_intent_ids(other.steps)}
+    waiting_run_by_intent = {
+        intent: other for other in list_held_runs(core) for intent in _collect_intent_ids(other.steps)
+    }
     withdrawn: list[str] = []
     for intent in sorted(intents):
-        for coalition, own in list_linked_intents(core, bytes.fromhex(intent)):
-            tracked, row = coalition.requester.get_tracked_intent(own), coalition.store.get_intent(own)
-            if tracked is None or row is None or tracked.standing not in UNDECIDED or row.run not in whose:
+        for coalition, intent_id in list_linked_intents(core, bytes.fromhex(intent)):
+            tracked, row = (
+                coalition.requester.get_tracked_intent(intent_id),
+                coalition.store.get_intent(intent_id),
+            )
+            if (
+                tracked is None
+                or row is None
+                or tracked.status not in UNDECIDED_STATUSES
+                or row.run not in run_ids
+            ):
                 continue
-            heir = heir_of.get(intent)
-            if heir is not None:
-                coalition.store.save_intent(replace(row, run=heir.origin))
+            waiting_run = waiting_run_by_intent.get(intent)
+            if waiting_run is not None:
+                coalition.store.save_intent(replace(row, run=waiting_run.origin))
             else:
-                withdraw_intent(coalition, own)
-                withdrawn.append(own.hex())
+                withdraw_intent(coalition, intent_id)
+                withdrawn.append(intent_id.hex())
     return withdrawn
 
 
@@ -188,22 +206,22 @@ def withdraw_outdated_intents(core: CoalitionCore) -> list[bytes]:
     intent is withdrawn, people at all members are asked to approve it. An intent that a wrong clock has dated is always
     withdrawn.
     """
-    waited_for = {step.intent for held in list_held_runs(core) for step in held.steps}
-    before = core.clock.now() - WAITED_FOR_S
+    awaited_intents = {step.intent for run_state in list_held_runs(core) for step in run_state.steps}
+    cutoff = core.clock.now() - REQUESTER_WAIT_S
     withdrawn: list[bytes] = []
     if core.is_disk_reverted:
         return withdrawn
     for tracked in core.requester.list_active_intents():
         intent = tracked.intent
-        if tracked.standing not in UNDECIDED:
+        if tracked.status not in UNDECIDED_STATUSES:
             continue
         if tracked.is_from_future(core.clock.now()):
             withdraw_intent(core, intent.id)
             withdrawn.append(intent.id)
             continue
-        if intent.header.at > before:
+        if intent.header.at > cutoff:
             continue
-        if list_linked_intents(core, intent.id)[0][1].hex() in waited_for:
+        if list_linked_intents(core, intent.id)[0][1].hex() in awaited_intents:
             continue
         if is_intent_outdated(core, intent):
             withdraw_intent(core, intent.id)
@@ -211,34 +229,61 @@ def withdraw_outdated_intents(core: CoalitionCore) -> list[bytes]:
     return withdrawn
 
 
-def _compute_run_dedup_key(form: LaunchRequest, answers: list[tuple[LaunchStepSpec, StepResponse]]) -> bytes:
+def _compute_run_dedup_key(
+    request: LaunchRequest, responses: list[tuple[LaunchStepSpec, StepResponse]]
+) -> bytes:
     """Equal for runs that wait for the same: equal slots, code, configuration, inputs and authority.
 
     The intents contain the versions of the inputs. If a step has no intent, there is no version to compare yet.
     """
-    units = [
-        [u.step, u.purpose, [[o.asset, o.partition] for o in u.outputs]] for u in (*form.steps, *form.later)
+    step_keys = [
+        [u.step, u.purpose, [[o.asset, o.partition] for o in u.outputs]]
+        for u in (*request.steps, *request.later)
     ]
-    read = [[i.asset, i.partition] for u in form.steps for i in u.inputs]
-    waits = [[unit.step, reply.intent] for unit, reply in answers if reply.outcome in UNSETTLED]
-    whose = [form.job, form.code, form.configuration, form.purpose, form.credential, form.ticket]
-    return sha256(msgspec.json.encode([whose, sorted(units), sorted(read), sorted(waits)]))
+    inputs = [[i.asset, i.partition] for u in request.steps for i in u.inputs]
+    pending_intents = [
+        [launched_step.step, response.intent]
+        for launched_step, response in responses
+        if response.outcome in PENDING_OUTCOMES
+    ]
+    run_fields = [
+        request.job,
+        request.code,
+        request.configuration,
+        request.purpose,
+        request.credential,
+        request.ticket,
+    ]
+    return sha256(
+        msgspec.json.encode([run_fields, sorted(step_keys), sorted(inputs), sorted(pending_intents)])
+    )
 
 
-def _build_held_step(core: CoalitionCore, unit: LaunchStepSpec, answer: StepResponse, realm: str) -> HeldStep:
-    if answer.intent:
-        return HeldStep(unit.step, answer.intent)
+def _build_held_step(
+    core: CoalitionCore, launched_step: LaunchStepSpec, response: StepResponse, realm: str
+) -> HeldStep:
+    if response.intent:
+        return HeldStep(launched_step.step, response.intent)
     slots: dict[str, list[str]] = {}
-    for output in unit.outputs:
+    for output in launched_step.outputs:
         slots.setdefault(f"{core.identity.member}/{output.asset}", []).append(output.partition)
     assets = [
         {"asset": asset, "items": len(partitions), "partitions": partitions[:PARTITIONS_LISTED_MAX]}
         for asset, partitions in sorted(slots.items())
     ]
-    read = ((entry.asset, entry.partition) for entry in unit.inputs)
-    lacks = find_unavailable_inputs(core, read, realm, collect_output_columns(core, unit.outputs))
+    read = ((entry.asset, entry.partition) for entry in launched_step.inputs)
+    missing_inputs = find_unavailable_inputs(
+        core, read, realm, collect_output_columns(core, launched_step.outputs)
+    )
     return HeldStep(
-        unit.step, "", assets, answer.outcome, answer.causes, lacks[:LACKING_MAX], realm, unit.purpose
+        launched_step.step,
+        "",
+        assets,
+        response.outcome,
+        response.causes,
+        missing_inputs[:WATCHED_INPUTS_MAX],
+        realm,
+        launched_step.purpose,
     )
 
 
@@ -254,30 +299,30 @@ def poll_held_run_status(core: CoalitionCore, run: str) -> HeldRunStatus | None:
     if row is None:
         return None
     now = core.clock.now()
-    if now - row.updated >= HEARD_EVERY_S:
+    if now - row.updated >= POLL_SAVE_INTERVAL_S:
         get_held_run_store(core).save_run(replace(row, updated=now))
-    held = decode_held_run(row)
-    if held.ticket:
-        return HeldRunStatus(run, "ready", ticket=held.ticket)
-    if any(_is_intent_lost(core, step) for step in held.steps):
+    run_state = decode_held_run(row)
+    if run_state.ticket:
+        return HeldRunStatus(run, "ready", ticket=run_state.ticket)
+    if any(_is_intent_lost(core, step) for step in run_state.steps):
         return HeldRunStatus(run, "unknown")
     steps = {
         step.step: adjust_response_for_launch(
-            core, _build_held_step_response(core, step), has_device=held.has_device
+            core, _build_held_step_response(core, step), has_device=run_state.has_device
         )
-        for step in held.steps
+        for step in run_state.steps
     }
-    if any(WITHDRAWN in reply.causes for reply in steps.values()):
+    if any(WITHDRAWN_CAUSE in response.causes for response in steps.values()):
         return HeldRunStatus(run, "withdrawn", steps)
-    for step in held.steps:
+    for step in run_state.steps:
         if _has_new_input(core, step) or _is_intent_outdated(core, step) or _is_in_audit_mode(core, step):
             return HeldRunStatus(run, "ready", steps)
-    waits = any(reply.outcome in UNSETTLED for reply in steps.values())
-    return HeldRunStatus(run, "waits" if waits else "decided", steps)
+    is_pending = any(response.outcome in PENDING_OUTCOMES for response in steps.values())
+    return HeldRunStatus(run, "waits" if is_pending else "decided", steps)
 
 
 def adjust_response_for_launch(
-    core: CoalitionCore, answer: StepResponse, *, has_device: bool
+    core: CoalitionCore, response: StepResponse, *, has_device: bool
 ) -> StepResponse:
     """The answer to a step before its run is launched. A run is not held for evidence that only its steps can give."""
 
@@ -286,14 +331,17 @@ def adjust_response_for_launch(
             return any(map(uses_challenges, core.coalitions))
         return has_device and (need.code == "tier" or need.parameters.get("type") == "trust")
 
-    goes_on = answer.outcome == "defer" and answer.needs and all(map(can_step_satisfy, answer.needs))
+    can_launch = response.outcome == "defer" and response.needs and all(map(can_step_satisfy, response.needs))
     # The step resumes the intent, with its approvals.
-    return replace(UNGOVERNED, intent=answer.intent) if goes_on else answer
+    return replace(UNGOVERNED_RESPONSE, intent=response.intent) if can_launch else response
 
 
 def _is_intent_lost(core: CoalitionCore, step: HeldStep) -> bool:
     """Whether this process does not pursue the intent that a step waits for. Then the run is asked for anew."""
-    lost = (holder.store.get_intent(own) for holder, own in _list_untracked_intents(core, step))
+    lost = (
+        coalition_core.store.get_intent(intent_id)
+        for coalition_core, intent_id in _list_untracked_intents(core, step)
+    )
     return any(row is None or row.status != "withdrawn" for row in lost)
 
 
@@ -303,9 +351,9 @@ def _list_linked_intents(core: CoalitionCore, step: HeldStep) -> list[tuple[Coal
 
 def _list_untracked_intents(core: CoalitionCore, step: HeldStep) -> list[tuple[CoalitionCore, bytes]]:
     return [
-        (holder, own)
-        for holder, own in _list_linked_intents(core, step)
-        if holder.requester.get_tracked_intent(own) is None
+        (coalition_core, intent_id)
+        for coalition_core, intent_id in _list_linked_intents(core, step)
+        if coalition_core.requester.get_tracked_intent(intent_id) is None
     ]
 
 
@@ -314,7 +362,7 @@ def _build_held_step_response(core: CoalitionCore, step: HeldStep) -> StepRespon
         return StepResponse(intent="", outcome="defer", causes=step.causes, needs=step.causes)
     if _list_untracked_intents(core, step):
         # It was withdrawn in a process before this one.
-        return StepResponse(intent=step.intent, outcome="refuse", causes=[WITHDRAWN])
+        return StepResponse(intent=step.intent, outcome="refuse", causes=[WITHDRAWN_CAUSE])
     return resolve_step_decision(core, bytes.fromhex(step.intent))
 
 
@@ -325,37 +373,41 @@ def _has_new_input(core: CoalitionCore, step: HeldStep) -> bool:
 def _is_intent_outdated(core: CoalitionCore, step: HeldStep) -> bool:
     """Whether the intent that a step waits for can no longer succeed. Then its run is asked for anew."""
     tracked_intents = (
-        (holder, holder.requester.get_tracked_intent(own)) for holder, own in _list_linked_intents(core, step)
+        (coalition_core, coalition_core.requester.get_tracked_intent(intent_id))
+        for coalition_core, intent_id in _list_linked_intents(core, step)
     )
     return any(
-        is_intent_outdated(holder, tracked.intent)
-        for holder, tracked in tracked_intents
-        if tracked is not None and tracked.standing in UNDECIDED
+        is_intent_outdated(coalition_core, tracked.intent)
+        for coalition_core, tracked in tracked_intents
+        if tracked is not None and tracked.status in UNDECIDED_STATUSES
     )
 
 
 def _is_in_audit_mode(core: CoalitionCore, step: HeldStep) -> bool:
     """Whether everything that a step makes is in audit mode now, so that it need not wait any more."""
-    intents = (holder.holdings.get(own, Intent) for holder, own in _list_linked_intents(core, step))
+    intents = (
+        coalition_core.record_set.get(intent_id, Intent)
+        for coalition_core, intent_id in _list_linked_intents(core, step)
+    )
     slots = [group.asset for intent in intents if intent is not None for group in intent.body.classes]
     outputs = slots or [str(entry["asset"]) for entry in step.assets]
     return bool(outputs) and all(map(core.read_audit_mode().covers, outputs))
 
 
-def withdraw_replaced_intents(core: CoalitionCore, form: StepRequest, intent: str) -> None:
+def withdraw_replaced_intents(core: CoalitionCore, request: StepRequest, intent: str) -> None:
     """Withdraw the undecided intents that a step of a run had before it was answered with an intent.
 
     Otherwise people would approve a request for which nobody waits. An intent that a held run waits for stays.
     """
-    if not intent or not form.run:
+    if not intent or not request.run:
         return
-    run, older = get_original_run_id(form), set[str]()
-    for coalition, own in list_linked_intents(core, bytes.fromhex(intent)):
-        newer = coalition.holdings.get(own, Intent)
-        for row in coalition.store.list_intents(run=run, step=form.step):
-            if row.intent == own or row.status not in UNDECIDED:
+    run, older = get_original_run_id(request), set[str]()
+    for coalition, intent_id in list_linked_intents(core, bytes.fromhex(intent)):
+        newer = coalition.record_set.get(intent_id, Intent)
+        for row in coalition.store.list_intents(run=run, step=request.step):
+            if row.intent == intent_id or row.status not in UNDECIDED_STATUSES:
                 continue
-            old = coalition.holdings.get(row.intent, Intent)
+            old = coalition.record_set.get(row.intent, Intent)
             if (
                 old is not None
                 and newer is not None

@@ -13,8 +13,8 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from comity.node.client.launch_schemas import (
-    LAUNCHED_LATER_MAX,
-    LAUNCHED_STEPS_MAX,
+    LAUNCH_LATER_STEPS_MAX,
+    LAUNCH_STEPS_MAX,
     HeldRunStatus,
     LaunchRequest,
     LaunchStepSpec,
@@ -23,7 +23,7 @@ from comity.node.client.problems import RequestRefusedError, format_clause
 from comity.node.client.step_schemas import CodedReason, ExplainResponse, StepRequest, StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.evidence import has_device_evidence
-from comity.node.derived_state.step_responses import PERMITTED, UNGOVERNED, UNSETTLED
+from comity.node.derived_state.step_responses import PENDING_OUTCOMES, PERMITTED_OUTCOMES, UNGOVERNED_RESPONSE
 from comity.node.intents.deciding.decisions import resolve_step_decision, submit_step
 from comity.node.intents.deciding.explanations import explain_step
 from comity.node.intents.drafting.coalition_drafts import (
@@ -34,17 +34,17 @@ from comity.node.intents.drafting.coalition_drafts import (
 from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
 from comity.node.intents.drafting.drafts import IntentDraft, build_draft_evaluation_context
 from comity.node.intents.runs import held_run_updates
-from comity.protocol.limits import ITEMS_MAX
+from comity.protocol.limits import INTENT_PARTITIONS_MAX
 from comity.protocol.serialization.encoding import pack
 from comity.protocol.serialization.identifiers import sha256
 
-REPEAT_S_MIN: Final = 60
-REPEAT_S_MAX: Final = 3_600
+BACKOFF_S_MIN: Final = 60
+BACKOFF_S_MAX: Final = 3_600
 """A refused step of a run that nobody started by hand is asked for again after a pause that doubles, between these
 bounds, or as soon as a record arrives that matters to it."""
-REFUSALS_KEPT_MAX: Final = 1_024
+CACHED_REFUSALS_MAX: Final = 1_024
 
-WAITING: Final = frozenset(
+RETRYABLE_CODES: Final = frozenset(
     {
         "input_without_lineage",
         "governance_missing",
@@ -64,7 +64,7 @@ class _CachedRefusal:
     """A refused step of a run that nobody started by hand. `basis`: what the refusal rested on."""
 
     intent: bytes
-    times: int
+    count: int
     until: int
     basis: bytes
 
@@ -79,26 +79,29 @@ class RefusalBackoff:
         self._refused: OrderedDict[bytes, _CachedRefusal] = OrderedDict()
 
     def get_active_refusal(self, dedup: bytes, now: int, basis: bytes) -> _CachedRefusal | None:
-        known = self._refused.get(dedup)
-        return known if known is not None and now < known.until and known.basis == basis else None
+        cached = self._refused.get(dedup)
+        return cached if cached is not None and now < cached.until and cached.basis == basis else None
 
     def record_refusal(self, dedup: bytes, intent: bytes, now: int, basis: bytes) -> None:
-        known = self._refused.pop(dedup, None)
-        if known is not None and known.intent == intent:
-            self._refused[dedup] = known
+        cached = self._refused.pop(dedup, None)
+        if cached is not None and cached.intent == intent:
+            self._refused[dedup] = cached
             return
-        times = known.times + 1 if known is not None and known.basis == basis else 1
-        pause = min(REPEAT_S_MIN * 2 ** (times - 1), REPEAT_S_MAX)
-        self._refused[dedup] = _CachedRefusal(intent, times, now + pause, basis)
-        while len(self._refused) > REFUSALS_KEPT_MAX:
+        count = cached.count + 1 if cached is not None and cached.basis == basis else 1
+        backoff_s = min(BACKOFF_S_MIN * 2 ** (count - 1), BACKOFF_S_MAX)
+        self._refused[dedup] = _CachedRefusal(intent, count, now + backoff_s, basis)
+        while len(self._refused) > CACHED_REFUSALS_MAX:
             self._refused.popitem(last=False)
 
 
-def _compute_joint_decision_basis(parts: Iterable[CoalitionDraft]) -> bytes:
-    return b"".join(compute_decision_basis(part.core, part.chosen.draft) for part in parts)
+def _compute_joint_decision_basis(drafts: Iterable[CoalitionDraft]) -> bytes:
+    return b"".join(
+        compute_decision_basis(coalition_draft.core, coalition_draft.chosen.draft)
+        for coalition_draft in drafts
+    )
 
 
-def compute_decision_basis(core: CoalitionCore, written: IntentDraft) -> bytes:
+def compute_decision_basis(core: CoalitionCore, intent_draft: IntentDraft) -> bytes:
     """A digest of what the answer to a step rests on. It stays equal until something new could change the answer.
 
     It covers:
@@ -108,145 +111,165 @@ def compute_decision_basis(core: CoalitionCore, written: IntentDraft) -> bytes:
 
     Records that came with the step itself are left out, because its evidence is different each time.
     """
-    case = build_draft_evaluation_context(core, written)
-    offered = {record.id for record in written.offered}
-    against = {record.id for record in case.candidates}
-    return sha256(pack([core.holdings.epoch.id, sorted(case.relied.keys() - offered), sorted(against)]))
-
-
-def validate_launch_size(form: LaunchRequest) -> None:
-    """Refuse (`form_invalid`) a launch with too many steps, outputs or inputs."""
-    if len(form.steps) > LAUNCHED_STEPS_MAX:
-        raise RequestRefusedError(
-            "form_invalid", f"The request field `steps` can have at most {LAUNCHED_STEPS_MAX} entries.", 422
+    context = build_draft_evaluation_context(core, intent_draft)
+    attached_ids = {record.id for record in intent_draft.attached_records}
+    adverse_ids = {record.id for record in context.candidates}
+    return sha256(
+        pack(
+            [
+                core.record_set.epoch.id,
+                sorted(context.dependency_records.keys() - attached_ids),
+                sorted(adverse_ids),
+            ]
         )
-    if len(form.later) > LAUNCHED_LATER_MAX:
+    )
+
+
+def validate_launch_size(request: LaunchRequest) -> None:
+    """Refuse (`form_invalid`) a launch with too many steps, outputs or inputs."""
+    if len(request.steps) > LAUNCH_STEPS_MAX:
+        raise RequestRefusedError(
+            "form_invalid", f"The request field `steps` can have at most {LAUNCH_STEPS_MAX} entries.", 422
+        )
+    if len(request.later) > LAUNCH_LATER_STEPS_MAX:
         raise RequestRefusedError(
             "form_invalid",
-            f"The request field `later` can have at most {LAUNCHED_LATER_MAX} entries. It lists the steps"
+            f"The request field `later` can have at most {LAUNCH_LATER_STEPS_MAX} entries. It lists the steps"
             " that read outputs of the same run.",
             422,
         )
-    for unit in (*form.steps, *form.later):
-        if len(unit.outputs) > ITEMS_MAX or len(unit.inputs) > ITEMS_MAX:
+    for launched_step in (*request.steps, *request.later):
+        if (
+            len(launched_step.outputs) > INTENT_PARTITIONS_MAX
+            or len(launched_step.inputs) > INTENT_PARTITIONS_MAX
+        ):
             raise RequestRefusedError(
                 "form_invalid",
-                f"The step {unit.step[:64]} can have at most {ITEMS_MAX} outputs and {ITEMS_MAX} inputs.",
+                f"The step {launched_step.step[:64]} can have at most {INTENT_PARTITIONS_MAX} outputs and"
+                f" {INTENT_PARTITIONS_MAX} inputs.",
                 422,
             )
 
 
-def build_step_request(form: LaunchRequest, unit: LaunchStepSpec) -> StepRequest:
+def build_step_request(request: LaunchRequest, launched_step: LaunchStepSpec) -> StepRequest:
     """A step of a launch as it will ask for itself."""
     return StepRequest(
-        orchestrator=form.orchestrator,
-        run=form.run,
-        step=unit.step,
-        job=form.job,
-        code=form.code,
-        outputs=unit.outputs,
-        inputs=unit.inputs,
-        location=form.location,
-        revision=form.revision,
-        purpose=unit.purpose or form.purpose,
-        credential=form.credential,
-        ticket=form.ticket,
-        context=form.context,
-        continues=form.continues,
-        resumes=form.resumes,
-        configuration=form.configuration,
-        going=form.going,
-        together=unit.together,
-        sources=form.sources,
+        orchestrator=request.orchestrator,
+        run=request.run,
+        step=launched_step.step,
+        job=request.job,
+        code=request.code,
+        outputs=launched_step.outputs,
+        inputs=launched_step.inputs,
+        location=request.location,
+        revision=request.revision,
+        purpose=launched_step.purpose or request.purpose,
+        credential=request.credential,
+        ticket=request.ticket,
+        context=request.context,
+        continues=request.continues,
+        resumes=request.resumes,
+        configuration=request.configuration,
+        going=request.going,
+        together=launched_step.together,
+        sources=request.sources,
     )
 
 
 def submit_launched_step(
     core: CoalitionCore,
-    form: LaunchRequest,
-    unit: LaunchStepSpec,
+    request: LaunchRequest,
+    launched_step: LaunchStepSpec,
     defaults: StepDefaults,
-    repeats: RefusalBackoff,
+    backoff: RefusalBackoff,
 ) -> StepResponse:
     """File the intent of one step of a launch. If that is refused, the answer says why."""
-    asked = build_step_request(form, unit)
+    step_request = build_step_request(request, launched_step)
     try:
-        if asked.context is not None and any(
-            has_device_evidence(other, asked.context) for other in core.coalitions
+        if step_request.context is not None and any(
+            has_device_evidence(other, step_request.context) for other in core.coalitions
         ):
             # The run has no process yet that could attest. If nothing else is missing, the step asks by itself.
-            everybody = frozenset(name for other in core.coalitions for name in other.holdings.epoch.members)
-            if explain_launched_step(core, form, unit, defaults, everybody).outcome in PERMITTED:
-                return UNGOVERNED
-            asked = replace(asked, context=replace(asked.context, device=""))
-        parts = draft_step_intents(core, asked, defaults) if form.recurring else []
-        known = (
-            repeats.get_active_refusal(
-                parts[0].chosen.draft.dedup, core.clock.now(), _compute_joint_decision_basis(parts)
+            all_members = frozenset(
+                name for other in core.coalitions for name in other.record_set.epoch.members
             )
-            if parts
+            if (
+                explain_launched_step(core, request, launched_step, defaults, all_members).outcome
+                in PERMITTED_OUTCOMES
+            ):
+                return UNGOVERNED_RESPONSE
+            step_request = replace(step_request, context=replace(step_request.context, device=""))
+        drafts = draft_step_intents(core, step_request, defaults) if request.recurring else []
+        cached = (
+            backoff.get_active_refusal(
+                drafts[0].chosen.draft.dedup, core.clock.now(), _compute_joint_decision_basis(drafts)
+            )
+            if drafts
             else None
         )
-        if known is None or parts[0].core.requester.get_tracked_intent(known.intent) is None:
-            return submit_step(core, asked, defaults)
-        refusal = resolve_step_decision(core, known.intent)
-        term = CodedReason(
+        if cached is None or drafts[0].core.requester.get_tracked_intent(cached.intent) is None:
+            return submit_step(core, step_request, defaults)
+        refusal = resolve_step_decision(core, cached.intent)
+        cause = CodedReason(
             "refused_before",
-            {"until": known.until},
+            {"until": cached.until},
             message=(
                 "an identical step was refused earlier, so it will not be put to another vote until later"
                 " or until its evidence changes"
             ),
         )
-        return replace(refusal, causes=[*refusal.causes, term])
+        return replace(refusal, causes=[*refusal.causes, cause])
     except RequestRefusedError as exc:
-        term = _convert_error_to_cause(exc)
-        if exc.code in WAITING:
-            return StepResponse(intent="", outcome="defer", causes=[term], needs=[term])
-        return StepResponse(intent="", outcome="refuse", causes=[term])
+        cause = _convert_error_to_cause(exc)
+        if exc.code in RETRYABLE_CODES:
+            return StepResponse(intent="", outcome="defer", causes=[cause], needs=[cause])
+        return StepResponse(intent="", outcome="refuse", causes=[cause])
 
 
 def record_recurring_refusals(
     core: CoalitionCore,
-    form: LaunchRequest,
-    answers: Iterable[tuple[LaunchStepSpec, StepResponse]],
+    request: LaunchRequest,
+    responses: Iterable[tuple[LaunchStepSpec, StepResponse]],
     defaults: StepDefaults,
-    repeats: RefusalBackoff,
+    backoff: RefusalBackoff,
 ) -> None:
     """Remember the refused steps of a run that nobody started by hand."""
-    for unit, decision in answers:
-        is_refused = form.recurring and decision.outcome == "refuse" and decision.intent
-        if is_refused and (parts := draft_step_intents(core, build_step_request(form, unit), defaults)):
-            dedup = parts[0].chosen.draft.dedup
-            repeats.record_refusal(
-                dedup, bytes.fromhex(decision.intent), core.clock.now(), _compute_joint_decision_basis(parts)
+    for launched_step, decision in responses:
+        is_refused = request.recurring and decision.outcome == "refuse" and decision.intent
+        if is_refused and (
+            drafts := draft_step_intents(core, build_step_request(request, launched_step), defaults)
+        ):
+            dedup = drafts[0].chosen.draft.dedup
+            backoff.record_refusal(
+                dedup, bytes.fromhex(decision.intent), core.clock.now(), _compute_joint_decision_basis(drafts)
             )
 
 
 def explain_launched_step(
     core: CoalitionCore,
-    form: LaunchRequest,
-    unit: LaunchStepSpec,
+    request: LaunchRequest,
+    launched_step: LaunchStepSpec,
     defaults: StepDefaults,
     reachable: frozenset[str],
 ) -> ExplainResponse:
     """Explain what would be decided on a step that cannot be asked for yet."""
-    asked = build_step_request(form, unit)
+    step_request = build_step_request(request, launched_step)
     try:
-        if is_step_in_audit_mode(core, asked):
+        if is_step_in_audit_mode(core, step_request):
             return ExplainResponse(outcome="ungoverned")
-        return explain_step(core, asked, defaults, reachable)
+        return explain_step(core, step_request, defaults, reachable)
     except RequestRefusedError as exc:
         return ExplainResponse(
-            outcome="defer" if exc.code in WAITING else "refuse", causes=[_convert_error_to_cause(exc)]
+            outcome="defer" if exc.code in RETRYABLE_CODES else "refuse",
+            causes=[_convert_error_to_cause(exc)],
         )
 
 
 def get_run_status(core: CoalitionCore, run: str) -> HeldRunStatus:
     """The standing of a run: what it is held for, or else the newest intent of each of its steps."""
-    held = held_run_updates.poll_held_run_status(core, run)
-    if held is not None:
-        return held
+    held_status = held_run_updates.poll_held_run_status(core, run)
+    if held_status is not None:
+        return held_status
     steps: dict[str, StepResponse] = {}
     for coalition in core.coalitions:
         for row in coalition.store.list_intents(run=run):
@@ -254,8 +277,8 @@ def get_run_status(core: CoalitionCore, run: str) -> HeldRunStatus:
                 steps[row.step] = resolve_step_decision(coalition, row.intent)
     if not steps:
         return HeldRunStatus(run, "unknown")
-    waits = any(reply.outcome in UNSETTLED for reply in steps.values())
-    return HeldRunStatus(run, "waits" if waits else "decided", steps)
+    is_pending = any(response.outcome in PENDING_OUTCOMES for response in steps.values())
+    return HeldRunStatus(run, "waits" if is_pending else "decided", steps)
 
 
 def _convert_error_to_cause(exc: RequestRefusedError) -> CodedReason:

@@ -12,7 +12,7 @@ import typer
 
 from comity.node.cli.app import app
 from comity.node.cli.terminal.command_list import GROUPS
-from comity.node.cli.terminal.errors import MEANINGS, STATUSES
+from comity.node.cli.terminal.errors import EXIT_STATUS_HELP, EXIT_STATUS_MEANINGS
 from comity.node.cli.terminal.options import CommonOptions
 from manual import ROOT
 from manual.markdown import prose, table
@@ -59,7 +59,7 @@ def page() -> str:
         for name in group:
             parts += _section(f"comity {name}", root.commands[name], "###")
     common = [_row(param) for param in root.commands["waiting"].params if _is_common(param)]
-    statuses = [(str(status), *meaning) for status, meaning in MEANINGS.items()]
+    statuses = [(str(status), *meaning) for status, meaning in EXIT_STATUS_MEANINGS.items()]
     parts += ["## Common options", table(_HEADER, common)]
     parts += ["## Exit status", table(("Status", "Meaning", "Examples"), statuses), _OUTPUT]
     parts += ["## Environment variables", table(("Variable", "Description"), sorted(_variables()))]
@@ -85,7 +85,7 @@ def _section(name: str, command: Any, level: str) -> Iterator[str]:
     yield "Examples:"
     _, *examples, statuses = command.epilog.split("\n\n")
     yield "\n".join(["```sh", *map(_unmarked, examples), "```"])
-    if statuses != STATUSES:
+    if statuses != EXIT_STATUS_HELP:
         yield _text(statuses)
 
 

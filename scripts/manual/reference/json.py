@@ -27,7 +27,7 @@ from comity.node.client.version_responses import (
     Lineage,
     PartitionList,
 )
-from comity.node.messages.reason_text import STANDINGS
+from comity.node.messages.reason_text import STATUS_DESCRIPTIONS
 from manual.markdown import prose, table
 
 _TYPES: Final[Mapping[str, type]] = {
@@ -77,7 +77,7 @@ $ comity waiting --json | jq -r '.[].needs[].message'
 def page() -> str:
     """Return the page."""
     schemas = build_json_schemas([*_TYPES.values(), *(form for _, form in BESIDE.values())])
-    standings = [(f"`{name}`", STANDINGS[name]) for name in get_args(IntentStatus)]
+    standings = [(f"`{name}`", STATUS_DESCRIPTIONS[name]) for name in get_args(IntentStatus)]
     parts = [HEAD, "## Intent statuses", table(("`standing`", "Description"), standings)]
     for command, form in PRINTED.items():
         left_out = read_field_descriptions()[PRINTED[FIELDS_OF[command]]] if command in FIELDS_OF else {}

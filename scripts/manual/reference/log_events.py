@@ -40,10 +40,10 @@ def _limits() -> list[tuple[str, str]]:
         ("length of a line", f"{log_lines.LINE_BYTES_MAX:,} bytes"),
         (
             "rate per event and peer or member",
-            f"a burst of {log_lines.PEER_LINES:,} lines, then {per_minute:g} per minute",
+            f"a burst of {log_lines.PEER_BURST_LINES:,} lines, then {per_minute:g} per minute",
         ),
         (
             "rate for any other event",
-            f"a burst of {log_lines.EVENT_LINES:,} lines, then {per_second:g} per second",
+            f"a burst of {log_lines.EVENT_BURST_LINES:,} lines, then {per_second:g} per second",
         ),
     ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.node.api.metrics_routes import CONNECTIONS_MAX
 from comity.node.telemetry.metrics import LABEL_VALUES_MAX, OTHER, Metrics
-from comity.node.telemetry.metrics_at_scrape import FRESH_S
+from comity.node.telemetry.metrics_at_scrape import SCRAPE_CACHE_S
 from comity.node.telemetry.metrics_catalog import GROUPS, PROCESS_METRICS
 from manual.markdown import table
 
@@ -40,7 +40,7 @@ def page() -> str:
         ]
     process = ", ".join(f"`{name}`" for name in PROCESS_METRICS)
     limits = (
-        ("maximum age of a cached value", f"{FRESH_S:g} s"),
+        ("maximum age of a cached value", f"{SCRAPE_CACHE_S:g} s"),
         (
             "label combinations per metric",
             f"{LABEL_VALUES_MAX}; counters group any additional combinations under `{OTHER}`",

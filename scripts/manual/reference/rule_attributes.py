@@ -10,8 +10,8 @@ from typing import Final
 import msgspec
 
 from comity.attestation.policy.annotations import ANNOTATIONS, MODES
-from comity.attestation.policy.count_lint import OBLIGATIONS
-from comity.attestation.policy.lint import LIFTED_BY
+from comity.attestation.policy.count_lint import COUNT_OBLIGATIONS
+from comity.attestation.policy.lint import CONTEXT_FACT_BY_NEED
 from comity.attestation.policy.rules import read_cedar_schema
 from comity.node.coalition.policy_file_keys import (
     AssetEntry,
@@ -57,7 +57,7 @@ def page() -> str:
     schema = read_cedar_schema()
     actions = re.findall(r'^// (.*)\naction "(\w+)".*resource: \[(\w+)\]', schema, re.MULTILINE)
     entities = re.findall(r"^// (.*)\nentity (\w+)", schema, re.MULTILINE)
-    obligations = ((code, (EXAMPLES | _GROUPS)[code]) for code in (*VALUE_OBLIGATIONS, *OBLIGATIONS))
+    obligations = ((code, (EXAMPLES | _GROUPS)[code]) for code in (*VALUE_OBLIGATIONS, *COUNT_OBLIGATIONS))
     parts = (
         _INTRODUCTION,
         "## Actions",
@@ -79,7 +79,7 @@ def page() -> str:
             "A `defer` rule lists its requirements in `@needs`. The rule's condition must check the attribute that"
             " changes when the requirement is met. Otherwise, the step is deferred indefinitely."
         ),
-        table(("Requirement", "Attribute", "Description"), map(_need, LIFTED_BY)),
+        table(("Requirement", "Attribute", "Description"), map(_need, CONTEXT_FACT_BY_NEED)),
         "## Obligations",
         table(
             ("Obligation", "Example", "Description"),
@@ -126,7 +126,7 @@ def _need(code: str) -> tuple[str, ...]:
     parameters = ", ".join(f"{name}=..." for name in (explanation.example if explanation is not None else ()))
     return (
         f"`{code}({parameters})`" if parameters else f"`{code}`",
-        f"`context.{LIFTED_BY[code]}`",
+        f"`context.{CONTEXT_FACT_BY_NEED[code]}`",
         _meaning(code, "need"),
     )
 

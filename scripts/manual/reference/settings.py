@@ -29,4 +29,4 @@ def page() -> str:
 def _row(setting: Setting) -> tuple[str, ...]:
     default = "required" if setting.is_required else f"`{setting.default}`" if setting.default else "not set"
     example = f" Example: `{setting.example}`." if setting.example else ""
-    return f"`{setting.key}`", setting.form, default, setting.meaning + example
+    return f"`{setting.key}`", setting.allowed_values, default, setting.description + example

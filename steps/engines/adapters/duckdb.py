@@ -16,7 +16,7 @@ from comity.node.client.step_schemas import DatasetLocation
 from comity.steps.engines.engine_base import (
     BATCH_ROWS,
     IS_VIEW,
-    PSEUDONYM_FORM,
+    PSEUDONYM_PATTERN,
     ColumnFunction,
     ComputedColumn,
     Engine,
@@ -31,14 +31,16 @@ from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 _GROUP_ROWS: Final = 2_048
 """Row hashes in a group. This number is a part of the digest's definition."""
-_SHORT: Final = re.compile(r"U?[A-Z]*INT(EGER)?|FLOAT|DOUBLE|DECIMAL\([0-9,]+\)|BOOLEAN|UUID|DATE|TIMESTAMP")
+_SIMPLE_TYPES: Final = re.compile(
+    r"U?[A-Z]*INT(EGER)?|FLOAT|DOUBLE|DECIMAL\([0-9,]+\)|BOOLEAN|UUID|DATE|TIMESTAMP"
+)
 """The types whose text is never empty, and has no comma."""
-_PRINTING: Final = {"TimeZone": "UTC", "Calendar": "gregorian"}
+_TIME_FORMAT_SETTINGS: Final = {"TimeZone": "UTC", "Calendar": "gregorian"}
 """The settings that change the text of a time with a zone."""
 _ENUM: Final = re.compile(r"""("(?:[^"]|"")*")|ENUM\((?:'(?:[^']|'')*'(?:, )?)*\)""")
 """An enum within a type, or the quoted name of a field."""
-_HOLDS_TEXT: Final = re.compile(r"VARCHAR|ENUM|JSON|VARIANT|BLOB")
-_KINDS: Final[dict[TypeFamily, str]] = {
+_TYPES_WITH_TEXT: Final = re.compile(r"VARCHAR|ENUM|JSON|VARIANT|BLOB")
+_TYPE_FAMILIES: Final[dict[TypeFamily, str]] = {
     "nested": r"(STRUCT|TUPLE|MAP|UNION)\(.*|(VARIANT|JSON)(\[.*)?",
     "text": r"VARCHAR|ENUM\(.*\)",
     "whole": r"U?(TINYINT|SMALLINT|INTEGER|BIGINT|HUGEINT)",
@@ -46,7 +48,7 @@ _KINDS: Final[dict[TypeFamily, str]] = {
     "zoned": r"TIMESTAMP WITH TIME ZONE",
     "time": r"DATE|TIMESTAMP(_S|_MS|_NS)?",
 }
-_WRITING: Final[dict[str, threading.Lock]] = {}
+_WRITE_LOCKS: Final[dict[str, threading.Lock]] = {}
 """A lock for each name of a table. DuckDB finds no conflict between two writers that have no rows to delete."""
 
 
@@ -54,32 +56,34 @@ class DuckDBEngine(Engine):
     dialect = "duckdb"
     drivers = ("duckdb", "_duckdb")
     parser = "duckdb"
-    stages = False
+    requires_staging = False
 
     def __init__(self, connection: Any) -> None:
         super().__init__(connection)
         self._functions: dict[str, ColumnFunction] = {}
-        self._raised: list[UnwritableError] = []
+        self._udf_errors: list[UnwritableError] = []
         self._locks, self._is_writing = ExitStack(), False
         self._constraints: list[tuple[str, str]] = []
         """The kind and the columns of each constraint of the table that is replaced."""
 
-    def format_error(self, error: Exception, *, hides: bool) -> str:
+    def format_error(self, error: Exception, *, hide_values: bool) -> str:
         """DuckDB keeps no names of constraints, and quotes the values of keys. So their columns are named."""
         if type(error).__name__ != "ConstraintException":
-            return super().format_error(error, hides=hides)
+            return super().format_error(error, hide_values=hide_values)
         if str(error).startswith(("Constraint Error: NOT NULL", "Constraint Error: CHECK")):
-            return super().format_error(error, hides=False)
-        broken = [f"{kind} ({columns})" for kind, columns in self._constraints if kind in str(error).upper()]
-        return f"the new rows violate the constraint {' or '.join(broken) or 'on a key'}"
+            return super().format_error(error, hide_values=False)
+        candidates = [
+            f"{kind} ({columns})" for kind, columns in self._constraints if kind in str(error).upper()
+        ]
+        return f"the new rows violate the constraint {' or '.join(candidates) or 'on a key'}"
 
     def run(self, sql: str) -> list[tuple[Any, ...]]:
         try:
             self.connection.execute(sql)
             rows: list[tuple[Any, ...]] = self.connection.fetchall()
         except Exception:
-            if self._raised:
-                raise self._raised.pop() from None
+            if self._udf_errors:
+                raise self._udf_errors.pop() from None
             raise
         return rows
 
@@ -112,19 +116,21 @@ class DuckDBEngine(Engine):
                 "A Query must be a single read-only SELECT statement, but this one contains several"
                 " statements.",
             )
-        listed = self.run(sql)
-        if len({self.fold_case(name) for name, *_ in listed}) < len(listed):
+        result_rows = self.run(sql)
+        if len({self.fold_case(name) for name, *_ in result_rows}) < len(result_rows):
             problem = "Every column in the query must have a unique name. Add column aliases."
             raise build_unwritable_error("columns_not_named", problem)
-        return {name: kind for name, kind, *_ in listed}
+        return {name: kind for name, kind, *_ in result_rows}
 
     def get_type_family(self, name: str) -> TypeFamily:
-        return match_type_family(_KINDS, name)
+        return match_type_family(_TYPE_FAMILIES, name)
 
     def get_enum_replacement_types(self, rows: str) -> dict[str, str]:
-        kinds = self.get_column_types(rows)
-        plain = {name: _ENUM.sub(lambda match: match[1] or "VARCHAR", kind) for name, kind in kinds.items()}
-        return {name: kind for name, kind in plain.items() if kind != kinds[name]}
+        column_types = self.get_column_types(rows)
+        plain_types = {
+            name: _ENUM.sub(lambda match: match[1] or "VARCHAR", kind) for name, kind in column_types.items()
+        }
+        return {name: kind for name, kind in plain_types.items() if kind != column_types[name]}
 
     def build_empty_array(self, rows: str, column: str) -> Any:
         from comity.steps.tables.arrow import pa
@@ -144,14 +150,14 @@ class DuckDBEngine(Engine):
     def apply_python_function(
         self, rows: str, column: str, function: ColumnFunction, result: str
     ) -> ComputedColumn:
-        name, functions, raised = generate_temp_name(), self._functions, self._raised
+        name, functions, udf_errors = generate_temp_name(), self._functions, self._udf_errors
 
         def run_udf(values: Any) -> Any:
             encoded = values.combine_chunks().dictionary_encode(null_encoding="encode")
             try:
                 return functions[name](encoded.dictionary).take(encoded.indices)
             except UnwritableError as exc:
-                raised.append(exc)
+                udf_errors.append(exc)
                 raise
 
         value, kind = self._build_udf_argument(rows, column)
@@ -167,7 +173,7 @@ class DuckDBEngine(Engine):
         return (f"decode(encode(cast({value} as varchar)))", "VARCHAR") if is_text else (value, kind)
 
     def build_pseudonym_test_sql(self, text: str) -> str:
-        return f"regexp_matches(cast({text} as varchar), '{PSEUDONYM_FORM}')"
+        return f"regexp_matches(cast({text} as varchar), '{PSEUDONYM_PATTERN}')"
 
     def build_text_extraction_sql(self, value: str, type_name: str) -> str | None:
         if type_name == "BLOB":
@@ -175,7 +181,7 @@ class DuckDBEngine(Engine):
         if "BLOB" in type_name and (parts := self._extract_nested_text(value, type_name)):
             # A cast would escape the bytes.
             return f"""(concat_ws(chr(10), {", ".join(parts)}) collate "C")"""
-        return f'(cast({value} as varchar) collate "C")' if _HOLDS_TEXT.search(type_name) else None
+        return f'(cast({value} as varchar) collate "C")' if _TYPES_WITH_TEXT.search(type_name) else None
 
     def _extract_nested_text(self, value: str, type_name: str) -> list[str]:
         """Return expressions for the text in the items or fields of a nested value."""
@@ -221,9 +227,9 @@ class DuckDBEngine(Engine):
         groups = list[tuple[str, int]]()
         with self._use_utc_formatting(types):
             self.connection.execute(hashes)
-            while run := self.connection.fetchmany(_GROUP_ROWS):
-                text = "".join([row_hash for (row_hash,) in run])
-                groups.append((hashlib.sha256(text.encode()).hexdigest(), len(run)))
+            while chunk := self.connection.fetchmany(_GROUP_ROWS):
+                text = "".join([row_hash for (row_hash,) in chunk])
+                groups.append((hashlib.sha256(text.encode()).hexdigest(), len(chunk)))
         return groups
 
     @contextmanager
@@ -233,15 +239,17 @@ class DuckDBEngine(Engine):
             re.search("TIME ZONE|TZ", kind) and self.get_type_family(kind) != "zoned"
             for kind in types.values()
         )
-        before = {
-            name: self.run(f"select current_setting('{name}')")[0][0] for name in _PRINTING if is_needed
+        previous_settings = {
+            name: self.run(f"select current_setting('{name}')")[0][0]
+            for name in _TIME_FORMAT_SETTINGS
+            if is_needed
         }
         try:
-            for name in before:
-                self.run(f"set session {name} = '{_PRINTING[name]}'")
+            for name in previous_settings:
+                self.run(f"set session {name} = '{_TIME_FORMAT_SETTINGS[name]}'")
             yield
         finally:
-            for name, value in before.items():
+            for name, value in previous_settings.items():
                 with suppress(Exception):
                     self.run(f"set session {name} = {self.quote_literal(value)}")
 
@@ -251,28 +259,28 @@ class DuckDBEngine(Engine):
         return pa.table(self.connection.sql(f"select * from {rows} comity_rows"))
 
     def find_table(self, name: TableName) -> TableName | None:
-        listed = self.run(
+        result_rows = self.run(
             "select table_catalog, table_schema, table_name, in_search_path(table_catalog, table_schema),"
             " current_database(), current_schema() from information_schema.tables"
             f" where lower(table_name) = lower({self.quote_literal(name[-1])})"
         )
-        wanted, meant = tuple(map(self.fold_case, name)), dict[TableName, bool]()
-        for database, schema, table, is_searched, *current in listed:
+        folded_name, matches = tuple(map(self.fold_case, name)), dict[TableName, bool]()
+        for database, schema, table, is_searched, *current in result_rows:
             # Two parts are a schema and a table, or else a database and a table.
             spellings: list[TableName] = [(database, schema, table)]
             spellings += [(table,)] if is_searched else []
             spellings += [(schema, table)] if is_searched or database == current[0] else []
             spellings += [(database, table)] if is_searched or schema == "main" else []
-            if wanted in (tuple(map(self.fold_case, spelling)) for spelling in spellings):
-                meant[database, schema, table] = [database, schema] == current
-        first = [whole for whole in meant if meant[whole]] or list(meant)
-        if len(first) > 1 or any(whole[0] == "temp" for whole in meant):
+            if folded_name in (tuple(map(self.fold_case, spelling)) for spelling in spellings):
+                matches[database, schema, table] = [database, schema] == current
+        best_matches = [full_name for full_name in matches if matches[full_name]] or list(matches)
+        if len(best_matches) > 1 or any(full_name[0] == "temp" for full_name in matches):
             problem = (
                 f"{self.quote_table_name(name)} is ambiguous, because it could refer to a temporary table or to more"
                 " than one table."
             )
             raise EngineFailedError(f"{problem} Specify the database and schema of a permanent table.")
-        return first[0] if first else None
+        return best_matches[0] if best_matches else None
 
     def list_sibling_tables(self, name: TableName) -> list[str]:
         return self.fetch_first_column(
@@ -291,14 +299,14 @@ class DuckDBEngine(Engine):
             return f"DuckDB cannot list the triggers of a {kind} database"
         # Older versions have no triggers.
         if not self.run("select version()")[0][0].startswith("v1."):
-            writing = f"{self._build_catalog_filter(name)} and event_manipulation <> 'UPDATE'"
-            if triggers := self.run(f"select trigger_name from duckdb_triggers() where {writing}"):
+            trigger_filter = f"{self._build_catalog_filter(name)} and event_manipulation <> 'UPDATE'"
+            if triggers := self.run(f"select trigger_name from duckdb_triggers() where {trigger_filter}"):
                 return f"it has the trigger {triggers[0][0]}"
-        pointing = self.run(
+        referencing_tables = self.run(
             f"select table_name from duckdb_constraints() where {self._build_catalog_filter(name[:2])}"
             f" and constraint_type = 'FOREIGN KEY' and lower(referenced_table) = lower({self.quote_literal(name[2])})"
         )
-        return f"a foreign key in {pointing[0][0]} references it" if pointing else ""
+        return f"a foreign key in {referencing_tables[0][0]} references it" if referencing_tables else ""
 
     def get_not_null_columns(self, name: TableName) -> set[str]:
         sql = f"select column_name from duckdb_columns() where not is_nullable and {self._build_catalog_filter(name)}"
@@ -312,7 +320,7 @@ class DuckDBEngine(Engine):
         return build_table_dataset_name(f"duckdb://{(path or ':memory:').partition('?')[0]}", *name)
 
     def lock_table(self, name: TableName) -> None:
-        self._locks.enter_context(_WRITING.setdefault(self.fold_case(name[-1]), threading.Lock()))
+        self._locks.enter_context(_WRITE_LOCKS.setdefault(self.fold_case(name[-1]), threading.Lock()))
 
     def replace_rows(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
         """The old rows of a table without an index go last, so that a query can read them without a copy."""
@@ -323,11 +331,11 @@ class DuckDBEngine(Engine):
             " 'index ' || index_name from duckdb_indexes()"
             f" where is_unique and {self._build_catalog_filter(name)}"
         )
-        plain = (
+        unindexed_table_query = (
             "from duckdb_tables() join duckdb_databases() using (database_name)"
             f" where {self._build_catalog_filter(name)} and index_count = 0 and type = 'duckdb'"
         )
-        if staged[0] == "(" and "rowid" not in names and self.run(plain):
+        if staged[0] == "(" and "rowid" not in names and self.run(unindexed_table_query):
             (end,) = self.compute_aggregates(table, ["max(rowid) + 1"])
             self.run(f"insert into {table} by name select * from {staged} comity_rows")
             self.run(f"delete from {table} where rowid < {end} and ({where or 'true'})")
@@ -353,7 +361,7 @@ def _build_cell_concat_args(column: str, kind: str) -> str:
     text = f"""(cast({column} as varchar) collate "C")"""
     if kind == "TIMESTAMP WITH TIME ZONE":
         return f"coalesce(cast(epoch_us({column}) as varchar), {text}), ','"
-    if _SHORT.fullmatch(kind):
+    if _SIMPLE_TYPES.fullmatch(kind):
         return f"{text}, ','"
     if re.search(r"UNION\(|VARIANT", kind):
         # Their text does not show the type of the value.

@@ -14,29 +14,29 @@ from typing import Any, Final
 from comity.steps.engines.engine_base import BATCH_ROWS, Engine, TypeFamily
 from comity.steps.engines.table import TableName
 
-_PARSERS: Final = {
+_SQLGLOT_DIALECTS: Final = {
     **{name: name for name in ("bigquery", "databricks", "snowflake", "trino")},
     **dict.fromkeys(("mysql", "pymysql", "mysqldb", "mariadb"), "mysql"),
     "sqlite3": "sqlite",
     "oracledb": "oracle",
 }
 """The name in sqlglot, by a part of the driver's name. Other drivers get standard SQL."""
-_REDSHIFT: Final = 80_002
+_REDSHIFT_SERVER_VERSION: Final = 80_002
 """The version of PostgreSQL that Redshift reports."""
-_MISSING: Final = re.compile(
+_MISSING_TABLE_ERROR: Final = re.compile(
     r"no such table|(not|n't) exist|(not|cannot be) found|invalid object", re.IGNORECASE
 )
-_TRIGGERS: Final = (
+_TRIGGERS_SQL: Final = (
     "select 1 from information_schema.triggers where event_object_table = {table} and event_manipulation <> 'UPDATE'"
     " union all select 1 from information_schema.referential_constraints"
 )
-_OBSTACLES: Final = {
+_REPLACE_BLOCKER_QUERIES: Final = {
     "sqlite": "select 1 from {schema}.sqlite_master m where type in ('trigger', 'view') and tbl_name = {table} collate"
     ' nocase or exists (select 1 from pragma_foreign_key_list(m.name) where "table" = {table} collate nocase)',
-    "mysql": _TRIGGERS
+    "mysql": _TRIGGERS_SQL
     + " where referenced_table_name = {table} union all select 1 from information_schema.tables"
     " where table_name = {table} and coalesce(engine, '') <> 'InnoDB'",
-    "": _TRIGGERS
+    "": _TRIGGERS_SQL
     + " r join information_schema.table_constraints c on c.constraint_name = r.unique_constraint_name"
     " and c.constraint_schema = r.unique_constraint_schema where c.table_name = {table}",
 }
@@ -50,14 +50,20 @@ class GenericDbApiEngine(Engine):
         super().__init__(connection)
         self._has_begun = False
         if not self.drivers:
-            words = [word for base in type(connection).__mro__ for word in base.__module__.lower().split(".")]
-            driver = next((word for word in words if word in _PARSERS), words[0])
-            if not {"psycopg", "psycopg2"}.isdisjoint(words):
+            module_parts = [
+                part for base in type(connection).__mro__ for part in base.__module__.lower().split(".")
+            ]
+            driver = next((part for part in module_parts if part in _SQLGLOT_DIALECTS), module_parts[0])
+            if not {"psycopg", "psycopg2"}.isdisjoint(module_parts):
                 # The adapter for PostgreSQL has not taken it.
-                setting = connection.info.parameter_status
-                other = "redshift" if connection.info.server_version == _REDSHIFT else "postgres_protocol"
-                driver = "cockroachdb" if setting("crdb_version") else other
-            self.dialect, self.parser = re.sub(r"[^a-z0-9_]", "_", driver), _PARSERS.get(driver, "")
+                get_setting = connection.info.parameter_status
+                fallback_driver = (
+                    "redshift"
+                    if connection.info.server_version == _REDSHIFT_SERVER_VERSION
+                    else "postgres_protocol"
+                )
+                driver = "cockroachdb" if get_setting("crdb_version") else fallback_driver
+            self.dialect, self.parser = re.sub(r"[^a-z0-9_]", "_", driver), _SQLGLOT_DIALECTS.get(driver, "")
         if not self.parser and self.accepts_connection(connection):
             # Many drivers lead to SQLite.
             connection.commit()
@@ -68,12 +74,12 @@ class GenericDbApiEngine(Engine):
         self._sqlglot: Any = importlib.import_module("sqlglot")
 
     @classmethod
-    def accepts_connection(cls, given: object) -> bool:
-        has_methods = all(callable(getattr(given, name, None)) for name in ("cursor", "commit", "close"))
+    def accepts_connection(cls, candidate: object) -> bool:
+        has_methods = all(callable(getattr(candidate, name, None)) for name in ("cursor", "commit", "close"))
         return (
             has_methods
-            and not isinstance(given, type)
-            and (not cls.drivers or super().accepts_connection(given))
+            and not isinstance(candidate, type)
+            and (not cls.drivers or super().accepts_connection(candidate))
         )
 
     def quote_identifier(self, name: str) -> str:
@@ -82,16 +88,18 @@ class GenericDbApiEngine(Engine):
     def quote_literal(self, text: str) -> str:
         return str(self._sqlglot.exp.Literal.string(text).sql(self.parser))
 
-    def resolve_unquoted_name(self, word: str) -> str:
+    def resolve_unquoted_name(self, identifier: str) -> str:
         dialect = self._sqlglot.Dialect.get_or_raise(self.parser)
-        return str(dialect.normalize_identifier(self._sqlglot.exp.to_identifier(word, quoted=False)).name)
+        return str(
+            dialect.normalize_identifier(self._sqlglot.exp.to_identifier(identifier, quoted=False)).name
+        )
 
-    def cast(self, value: str, kind: TypeFamily) -> str:
-        if (self.parser, kind) == ("sqlite", "time"):
+    def cast(self, value: str, family: TypeFamily) -> str:
+        if (self.parser, family) == ("sqlite", "time"):
             # SQLite keeps times as texts, and a cast would leave only the year.
             return f"datetime({value})"
-        types = {"text": "char", "time": "datetime(6)"} if self.parser == "mysql" else self.types
-        return f"cast({value} as {types[kind]})"
+        types = {"text": "char", "time": "datetime(6)"} if self.parser == "mysql" else self.widest_types
+        return f"cast({value} as {types[family]})"
 
     def iter_row_batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
         with closing(self.connection.cursor()) as cursor:
@@ -127,12 +135,12 @@ class GenericDbApiEngine(Engine):
             if self.drivers or getattr(self.connection, "autocommit", False) is True:
                 raise
 
-    def _finish_transaction(self, how: str) -> None:
+    def _finish_transaction(self, statement: str) -> None:
         """A driver that commits each statement may ignore its own `commit` and `rollback`."""
         has_begun, self._has_begun = self._has_begun, False
         if has_begun:
-            self.run(how)
-        getattr(self.connection, how)()
+            self.run(statement)
+        getattr(self.connection, statement)()
 
     def _try_rollback(self) -> None:
         with suppress(Exception):
@@ -161,7 +169,7 @@ class GenericDbApiEngine(Engine):
         try:
             self.get_column_types(self.quote_table_name(name))
         except Exception as exc:
-            if not _MISSING.search(str(exc)):
+            if not _MISSING_TABLE_ERROR.search(str(exc)):
                 raise
             self._try_rollback()
             return None
@@ -177,26 +185,27 @@ class GenericDbApiEngine(Engine):
 
     def describe_missing_privileges(self, name: TableName) -> str:
         del name
-        needs = f"support for temporary tables and transactions, but {self.dialect}"
+        requirement = f"support for temporary tables and transactions, but {self.dialect}"
         try:
-            trial = self.create_temp_table("select 1 as n")
+            probe_table = self.create_temp_table("select 1 as n")
             self._begin_transaction()
-            self.run(f"delete from {trial}")
+            self.run(f"delete from {probe_table}")
             self._finish_transaction("rollback")
             return (
                 ""
-                if self.count_rows(trial)
-                else f"{needs} did not roll back a test transaction. Return a DataFrame instead"
+                if self.count_rows(probe_table)
+                else f"{requirement} did not roll back a test transaction. Return a DataFrame instead"
             )
         except Exception as exc:  # each driver has errors of its own
             if self.is_transient(exc):
                 raise
             return (
-                f"{needs} rejected them ({self.format_error(exc, hides=False)}). Return a DataFrame instead"
+                f"{requirement} rejected them ({self.format_error(exc, hide_values=False)})."
+                " Return a DataFrame instead"
             )
 
     def find_replace_blocker(self, name: TableName) -> str:
-        sql = _OBSTACLES.get(self.parser, _OBSTACLES[""])
+        sql = _REPLACE_BLOCKER_QUERIES.get(self.parser, _REPLACE_BLOCKER_QUERIES[""])
         rows = self.run(
             sql.format(schema=self.quote_table_name(name[:-1]) or "main", table=self.quote_literal(name[-1]))
         )

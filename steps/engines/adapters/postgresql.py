@@ -16,10 +16,10 @@ from typing import Any, Final
 
 from comity.node.client.step_schemas import DatasetLocation
 from comity.steps.engines.engine_base import (
+    ASCII_LOWERCASE_TABLE,
     BATCH_ROWS,
     HAS_ROW_SECURITY,
     IS_VIEW,
-    LOWER,
     ColumnFunction,
     ComputedColumn,
     Engine,
@@ -37,7 +37,7 @@ _VERSION_MIN: Final = 120_000
 """PostgreSQL 12 has all that the statements need. Redshift calls itself version 8."""
 _DIGITS_MAX: Final = 76
 """Digits of Arrow's largest decimal type."""
-_IN_ARROW: Final = {
+_ARROW_TYPES: Final = {
     "boolean": "bool",
     "smallint": "int16",
     "integer": "int32",
@@ -49,13 +49,13 @@ _IN_ARROW: Final = {
     "timestamp without time zone": "timestamp[us]",
 }
 """The types that functions can get, apart from texts, `numeric`, and times with a zone."""
-_KINDS: Final[dict[str, TypeFamily]] = {
+_TYPE_FAMILIES: Final[dict[str, TypeFamily]] = {
     **dict.fromkeys(("smallint", "integer", "bigint"), "whole"),
     **dict.fromkeys(("real", "double precision", "numeric"), "fraction"),
     **dict.fromkeys(("date", "timestamp without time zone"), "time"),
     "timestamp with time zone": "zoned",
 }
-_WITHOUT_TEXT: Final = re.compile(
+_TYPES_WITHOUT_TEXT: Final = re.compile(
     r"(smallint|integer|bigint|real|double precision|numeric|money|boolean|uuid|date|interval|time(stamp)? with.*)"
     r"(\[\])?"
 )
@@ -64,9 +64,9 @@ _UTF8_IN_HEX: Final = (
     "^([0-7].|(c[2-9a-f]|d.|e0[ab].|ed[89].|(e[1-9abcef]|f0[9ab].|f[1-3][89ab].|f48.)[89ab].)[89ab].)*$"
 )
 """Well-formed UTF-8. `convert_from` fails on anything else, including overlong forms and surrogates."""
-_PRINTED_BYTES: Final = r"\\x((?:[0-9a-f]{2})+)"
+_HEX_BYTEA_PATTERN: Final = r"\\x((?:[0-9a-f]{2})+)"
 _NON_ASCII: Final = r"[^\x01-\x7f]"
-_PRINTING: Final = {
+_TEXT_FORMAT_SETTINGS: Final = {
     "timezone": "UTC",
     "datestyle": "ISO, YMD",
     "intervalstyle": "postgres",
@@ -75,13 +75,13 @@ _PRINTING: Final = {
     "lc_monetary": "C",
 }
 """The settings that change the text of a value."""
-_JOINING: Final = {"jit": "off", "work_mem": "64MB"}
+_JOIN_SETTINGS: Final = {"jit": "off", "work_mem": "64MB"}
 """For Comity's own statements: a million hashes fit into memory, and compiling costs more than it saves."""
-_HASHING: Final = {**_JOINING, "enable_hashagg": "off", "parallel_tuple_cost": "0"}
+_HASH_SETTINGS: Final = {**_JOIN_SETTINGS, "enable_hashagg": "off", "parallel_tuple_cost": "0"}
 """The planner takes hashes for cheap, and for often equal. A sort in parallel workers takes half the time."""
-_WITHOUT_VALUES: Final = ("08", "23", "25", "40", "42501", "53", "55", "57")
+_SQLSTATES_WITHOUT_DATA: Final = ("08", "23", "25", "40", "42501", "53", "55", "57")
 """SQLSTATEs about connections, constraints, transactions, rights, resources and locks. Their message has no value."""
-_TYPES: Final = """
+_TYPE_INFO_SQL: Final = """
 select t.oid, case when nspname = 'pg_catalog' then format_type(t.oid, -1) else format('%I.%I', nspname, t.typname) end,
   case when t.typcategory in ('S', 'E') then 'text' when exists (
     with recursive inside as (
@@ -95,7 +95,7 @@ from pg_type t join pg_namespace n on n.oid = t.typnamespace
 where t.oid in ({numbers})
 """
 """The names are in digests, so they must not depend on the search path. Arrays, domains and ranges can hold fields."""
-_OTHER_TYPES: Final = """
+_LOSSY_COLUMNS_SQL: Final = """
 select old.attname, format_type(old.atttypid, old.atttypmod)
 from pg_attribute old join pg_attribute new using (attname) join pg_type t on t.oid = old.atttypid
 where old.attrelid = {table}::regclass and new.attrelid = {staged}::regclass
@@ -103,7 +103,7 @@ where old.attrelid = {table}::regclass and new.attrelid = {staged}::regclass
   and (old.atttypmod >= 0 or typtypmod >= 0 or typcategory in ('D', 'E', 'N', 'S', 'T', 'V'))
 """
 """The columns in which a table might round or cut a value: their length, precision or domain differs."""
-_LACKING: Final = """
+_MISSING_PRIVILEGES_SQL: Final = """
 with own as (
   select to_regclass({table}) as target, coalesce({schema}, current_schema()) as space, current_database() as base
 )
@@ -116,7 +116,7 @@ union all select each || ' on the table' from own, unnest(array['SELECT', 'INSER
   where not has_table_privilege(target, each)
 union all select 'a read-write session' where current_setting('transaction_read_only')::boolean
 """
-_OBSTACLES: Final = """
+_REPLACE_BLOCKERS_SQL: Final = """
 with own as (select {table}::regclass as oid union select relid from pg_partition_tree({table}::regclass))
 select '{is_view} or a foreign table' from pg_class join own using (oid) where relkind not in ('r', 'p')
 union all select '{has_row_security}' from own where row_security_active(oid)
@@ -133,7 +133,7 @@ union all select format('%s inherits from it', inhrelid::regclass)
   from pg_inherits join own on own.oid = inhparent where inhrelid not in (select oid from own)
 """
 """Triggers and rules count if they run on `INSERT` or `DELETE`. Before version 15, inherited triggers are internal."""
-_WITHOUT_IDENTITY: Final = """
+_MISSING_REPLICA_IDENTITY_SQL: Final = """
 with recursive own as (select {table}::regclass as oid union select relid from pg_partition_tree({table}::regclass)),
 above as (select oid from own union select pg_partition_ancestors({table}::regclass)),
 published as (
@@ -174,7 +174,7 @@ select format('%s.%I', relnamespace::regnamespace, relname), relreplident = 'd' 
 Each comes with whether Comity may give it one, and with the reason why `FULL` could stop a subscriber or the write.
 A publication may send the rows of partitions under the name and the identity of their parent.
 """
-_ENDS: Final = {
+_INFINITY_VALUES: Final = {
     "date": (date.min, date.max),
     "timestamp": (datetime.min, datetime.max),  # noqa: DTZ901  # the type has no zone
     "timestamptz": (datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC)),
@@ -183,15 +183,15 @@ _ENDS: Final = {
 
 
 @cache
-def _build_infinity_loader(type_name: str, finite: Any) -> Any:
+def _build_infinity_loader(type_name: str, finite_loader: Any) -> Any:
     """A loader of psycopg 3, whose own refuses infinite dates and times."""
-    ends = dict[bytes, date](zip((b"-infinity", b"infinity"), _ENDS[type_name], strict=True))
+    infinities = dict[bytes, date](zip((b"-infinity", b"infinity"), _INFINITY_VALUES[type_name], strict=True))
 
     def init_loader(loader: Any, oid: int, context: Any = None) -> None:
-        loader.finite = finite(oid, context)
+        loader.finite = finite_loader(oid, context)
 
     def load_value(loader: Any, data: Any) -> Any:
-        return ends.get(bytes(data)) or loader.finite.load(data)
+        return infinities.get(bytes(data)) or loader.finite.load(data)
 
     base = importlib.import_module("psycopg.adapt").Loader
     return type("WithInfinity", (base,), {"__init__": init_loader, "load": load_value})
@@ -201,29 +201,30 @@ class PostgreSQLEngine(Engine):
     dialect = "postgresql"
     drivers = ("psycopg2", "psycopg")
     parser = "postgres"
-    joins = True
+    computes_via_join = True
 
     def __init__(self, connection: Any) -> None:
         super().__init__(connection)
-        self._kinds = dict(_KINDS)
-        self._types: dict[int, str] = {}
-        self._seen: dict[str, dict[str, str]] | None = None
+        self._type_families = dict(_TYPE_FAMILIES)
+        self._type_names: dict[int, str] = {}
+        self._column_cache: dict[str, dict[str, str]] | None = None
         """The columns of the rows that `transaction` has asked for. Its locks keep others from changing them."""
 
     @classmethod
-    def accepts_connection(cls, given: Any) -> bool:
+    def accepts_connection(cls, candidate: Any) -> bool:
         """Other servers speak the protocol too, and lack the catalogue, the locks or the functions."""
-        if not super().accepts_connection(given):
+        if not super().accepts_connection(candidate):
             return False
-        return bool(given.closed) or (
-            given.info.server_version >= _VERSION_MIN and not given.info.parameter_status("crdb_version")
+        return bool(candidate.closed) or (
+            candidate.info.server_version >= _VERSION_MIN
+            and not candidate.info.parameter_status("crdb_version")
         )
 
     def quote_literal(self, text: str) -> str:
         return "E" + super().quote_literal(text.replace("\\", "\\\\"))
 
-    def resolve_unquoted_name(self, word: str) -> str:
-        return word.translate(LOWER)
+    def resolve_unquoted_name(self, identifier: str) -> str:
+        return identifier.translate(ASCII_LOWERCASE_TABLE)
 
     def fold_case(self, name: str) -> str:
         return name
@@ -237,9 +238,9 @@ class PostgreSQLEngine(Engine):
             options = {"cursor_factory": importlib.import_module("psycopg2.extensions").cursor}
         with self.connection.cursor(**options) as cursor:
             if hasattr(cursor, "adapters"):
-                for name in _ENDS:
-                    finite = cursor.adapters.get_loader(cursor.adapters.types[name].oid, cursor.format)
-                    cursor.adapters.register_loader(name, _build_infinity_loader(name, finite))
+                for name in _INFINITY_VALUES:
+                    finite_loader = cursor.adapters.get_loader(cursor.adapters.types[name].oid, cursor.format)
+                    cursor.adapters.register_loader(name, _build_infinity_loader(name, finite_loader))
             yield cursor
 
     def _execute(self, sql: str) -> tuple[Any, list[tuple[Any, ...]]]:
@@ -249,8 +250,8 @@ class PostgreSQLEngine(Engine):
             return cursor.description, cursor.fetchall() if cursor.description else []
 
     def run(self, sql: str) -> list[tuple[Any, ...]]:
-        if self._seen and not sql.lstrip().startswith(("select", "with")):
-            self._seen.clear()
+        if self._column_cache and not sql.lstrip().startswith(("select", "with")):
+            self._column_cache.clear()
         return self._execute(sql)[1]
 
     @contextmanager
@@ -259,7 +260,7 @@ class PostgreSQLEngine(Engine):
         if connection.info.transaction_status and self.run("select txid_current_if_assigned()")[0][0]:
             raise EngineFailedError("The connection has uncommitted changes. Commit them first.")
         connection.commit()
-        before, connection.autocommit, self._seen = connection.autocommit, False, {}
+        previous_autocommit, connection.autocommit, self._column_cache = connection.autocommit, False, {}
         try:
             # A writer has to see the rows of the writer for whose lock it has waited.
             self.run(f"set transaction isolation level {'read committed' if writes else 'repeatable read'}")
@@ -267,15 +268,15 @@ class PostgreSQLEngine(Engine):
             self.drop_temporaries()
             connection.commit()
         finally:
-            self._seen = None
+            self._column_cache = None
             self.temporaries.clear()
             # A lost connection has undone everything already.
             with suppress(Exception):
                 connection.rollback()
-                connection.autocommit = before
+                connection.autocommit = previous_autocommit
 
     def create_temp_table(self, query: str) -> str:
-        if self._seen is None:
+        if self._column_cache is None:
             # The transaction is that of dbt, whose models may call functions that write.
             return super().create_temp_table(query)
         # The server refuses functions that write. The end of the savepoint allows writes again.
@@ -286,48 +287,52 @@ class PostgreSQLEngine(Engine):
         self.temporaries.append(name)
         return name
 
-    def format_error(self, error: Exception, *, hides: bool) -> str:
-        report: Any = getattr(error, "diag", None)
-        if not (state := getattr(report, "sqlstate", None)):
+    def format_error(self, error: Exception, *, hide_values: bool) -> str:
+        diagnostics: Any = getattr(error, "diag", None)
+        if not (state := getattr(diagnostics, "sqlstate", None)):
             return (
                 "the connection was lost"
                 if self.connection.closed
-                else super().format_error(error, hides=hides)
+                else super().format_error(error, hide_values=hide_values)
             )
         # A function can raise any state with any text. Its errors have a context.
-        is_own = not report.context or report.source_function in (
+        is_from_server = not diagnostics.context or diagnostics.source_function in (
             "PreventCommandIfReadOnly",
             "aclcheck_error",
         )
-        if report.source_function == "CheckCmdReplicaIdentity":
+        if diagnostics.source_function == "CheckCmdReplicaIdentity":
             return (
-                f"SQLSTATE {state}, {report.message_primary}. {report.message_detail or report.message_hint}"
+                f"SQLSTATE {state}, {diagnostics.message_primary}."
+                f" {diagnostics.message_detail or diagnostics.message_hint}"
             )
-        if is_own and state.startswith(_WITHOUT_VALUES):
-            return f"SQLSTATE {state}, {type(error).__name__}: {report.message_primary}"
-        return f"SQLSTATE {state}, {super().format_error(error, hides=hides)}"
+        if is_from_server and state.startswith(_SQLSTATES_WITHOUT_DATA):
+            return f"SQLSTATE {state}, {type(error).__name__}: {diagnostics.message_primary}"
+        return f"SQLSTATE {state}, {super().format_error(error, hide_values=hide_values)}"
 
     def get_column_types(self, rows: str) -> dict[str, str]:
-        seen, query = {} if self._seen is None else self._seen, f"select * from {rows} comity_rows limit 0"
-        if rows in seen:
-            return dict(seen[rows])
+        column_cache, query = (
+            {} if self._column_cache is None else self._column_cache,
+            f"select * from {rows} comity_rows limit 0",
+        )
+        if rows in column_cache:
+            return dict(column_cache[rows])
         if ";" in rows:
             # The server may read quotes and comments unlike sqlglot. It opens no cursor for several statements.
             block = f"declare c refcursor; begin open c for execute {self.quote_literal(query)}; close c; end"
             self._execute(f"do {self.quote_literal(block)}")
-        numbers = [(column[0], column[1]) for column in self._execute(query)[0] or ()]
-        if len(dict(numbers)) < len(numbers) or not numbers:
+        column_oids = [(column[0], column[1]) for column in self._execute(query)[0] or ()]
+        if len(dict(column_oids)) < len(column_oids) or not column_oids:
             raise build_unwritable_error(
                 "columns_not_named", "Every column in the query must have a unique name. Add column aliases."
             )
-        if new := ", ".join(str(number) for _, number in numbers if number not in self._types):
-            for number, name, kind in self.run(_TYPES.format(numbers=new)):
-                self._types[number], self._kinds[name] = name, kind or self.get_type_family(name)
-        seen[rows] = {column: self._types[number] for column, number in numbers}
-        return dict(seen[rows])
+        if new_oids := ", ".join(str(oid) for _, oid in column_oids if oid not in self._type_names):
+            for oid, name, kind in self.run(_TYPE_INFO_SQL.format(numbers=new_oids)):
+                self._type_names[oid], self._type_families[name] = name, kind or self.get_type_family(name)
+        column_cache[rows] = {column: self._type_names[oid] for column, oid in column_oids}
+        return dict(column_cache[rows])
 
     def get_type_family(self, name: str) -> TypeFamily:
-        return self._kinds.get(name, "other")
+        return self._type_families.get(name, "other")
 
     def build_empty_array(self, rows: str, column: str) -> Any:
         return self._to_arrow_array([], self.get_column_types(rows)[column])
@@ -340,7 +345,7 @@ class PostgreSQLEngine(Engine):
     ) -> ComputedColumn:
         from comity.steps.tables.arrow import pa
 
-        self._apply_local_settings(_JOINING)
+        self._apply_local_settings(_JOIN_SETTINGS)
         mapping = self.create_temp_table(
             f"select cast(null as text) as original, cast(null as {result}) as changed limit 0"
         )
@@ -377,8 +382,8 @@ class PostgreSQLEngine(Engine):
             # In the session's zone, the end of the year 9999 may lie in the next year.
             time = f"({value} at time zone 'UTC')" if self.get_type_family(kind) == "zoned" else value
             value = f"case when not isfinite({time}) or extract(year from {time}) between 1 and 9999 then {time} end"
-        listed = key if is_text else f"on ({key}) {key}, {value}"
-        for batch in self.iter_row_batches(f"select distinct {listed} from {rows} comity_rows"):
+        select_list = key if is_text else f"on ({key}) {key}, {value}"
+        for batch in self.iter_row_batches(f"select distinct {select_list} from {rows} comity_rows"):
             if is_text:
                 keys = pa.array([row[0] for row in batch], pa.string())
                 yield keys, pc.if_else(pc.equal(keys, ""), None, pc.utf8_slice_codeunits(keys, 1))
@@ -409,7 +414,7 @@ class PostgreSQLEngine(Engine):
             return pa.array(values, pa.decimal256(_DIGITS_MAX, scale))
         if self.get_type_family(kind) == "zoned":
             return pa.array(values, pa.timestamp("us", "UTC"))
-        alias = "string" if self.get_type_family(kind) == "text" else _IN_ARROW.get(kind)
+        alias = "string" if self.get_type_family(kind) == "text" else _ARROW_TYPES.get(kind)
         return None if alias is None else pa.array(values, pa.type_for_alias(alias))
 
     def build_exact_match_key_sql(self, text: str) -> str:
@@ -418,8 +423,8 @@ class PostgreSQLEngine(Engine):
 
     def build_pseudonym_test_sql(self, text: str) -> str:
         # The server takes several times as long for a regular expression that counts.
-        form = f"""(cast({text} as text) collate "C")"""
-        return f"(octet_length({form}) in (0, 34) and {form} ~ '^$|^p_[0-9a-f]*$')"
+        expression = f"""(cast({text} as text) collate "C")"""
+        return f"(octet_length({expression}) in (0, 34) and {expression} ~ '^$|^p_[0-9a-f]*$')"
 
     def build_text_extraction_sql(self, value: str, type_name: str) -> str | None:
         if type_name == "bytea":
@@ -429,10 +434,10 @@ class PostgreSQLEngine(Engine):
         text = f'(cast({value} as text) collate "C")'
         if ("." in type_name or type_name.startswith("record")) and self.get_type_family(type_name) != "text":
             # Composite types and arrays of domains print their bytes in hexadecimal.
-            printed = f"regexp_matches({text}, {self.quote_literal(_PRINTED_BYTES)}, 'g')"
-            decoded = self._build_decode_items_sql("decode(comity_item[1], 'hex')", printed)
+            hex_matches = f"regexp_matches({text}, {self.quote_literal(_HEX_BYTEA_PATTERN)}, 'g')"
+            decoded = self._build_decode_items_sql("decode(comity_item[1], 'hex')", hex_matches)
             return f"concat_ws(chr(10), {text}, {decoded})"
-        return None if _WITHOUT_TEXT.fullmatch(type_name) else text
+        return None if _TYPES_WITHOUT_TEXT.fullmatch(type_name) else text
 
     def _build_decode_items_sql(self, item: str, items: str) -> str:
         return f"(select string_agg({self._build_decode_utf8_sql(item)}, chr(10)) from {items} comity_item)"
@@ -465,14 +470,16 @@ class PostgreSQLEngine(Engine):
         hashes = f"select sha256(convert_to(row({cells})::text, 'UTF8')) as h, count(*) as n from {rows} comity_rows"
         # An aggregate with one argument sorts faster than `string_agg`.
         joined = "array_send(array_agg(h || int8send(n) order by h || int8send(n)))"
-        settings = _PRINTING | _HASHING
-        (before,) = self.run("select " + ", ".join(f"current_setting('{name}')" for name in settings))
+        settings = _TEXT_FORMAT_SETTINGS | _HASH_SETTINGS
+        (previous_values,) = self.run(
+            "select " + ", ".join(f"current_setting('{name}')" for name in settings)
+        )
         self._apply_local_settings(settings)
         groups = self.run(
             f"select encode(sha256({joined}), 'hex'), sum(n) from ({hashes} group by 1) comity_rows"
             " group by get_byte(h, 0) * 16 + get_byte(h, 1) / 16"
         )
-        self._apply_local_settings(dict(zip(settings, before, strict=True)))
+        self._apply_local_settings(dict(zip(settings, previous_values, strict=True)))
         return [(digest, int(count)) for digest, count in groups]
 
     def _apply_local_settings(self, settings: Mapping[str, str]) -> None:
@@ -483,11 +490,11 @@ class PostgreSQLEngine(Engine):
         )
 
     def find_table(self, name: TableName) -> TableName | None:
-        listed = self.run(
+        result_rows = self.run(
             "select current_database(), nspname, relname from pg_class c join pg_namespace n on n.oid = relnamespace"
             f" where c.oid = to_regclass({self.quote_literal(self.quote_table_name(name))})"
         )
-        return listed[0] if listed else None
+        return result_rows[0] if result_rows else None
 
     def list_sibling_tables(self, name: TableName) -> list[str]:
         return self.fetch_first_column(
@@ -496,7 +503,7 @@ class PostgreSQLEngine(Engine):
 
     def find_replace_blocker(self, name: TableName) -> str:
         obstacles = self.run(
-            _OBSTACLES.format(
+            _REPLACE_BLOCKERS_SQL.format(
                 is_view=IS_VIEW,
                 has_row_security=HAS_ROW_SECURITY,
                 table=self.quote_literal(self.quote_table_name(name)),
@@ -515,24 +522,26 @@ class PostgreSQLEngine(Engine):
             return []
         # The planner expects many rows from each function, and would compile the statement.
         self._apply_local_settings({"jit": "off"})
-        return self.run(_WITHOUT_IDENTITY.format(table=self.quote_literal(table)))
+        return self.run(_MISSING_REPLICA_IDENTITY_SQL.format(table=self.quote_literal(table)))
 
     def describe_missing_privileges(self, name: TableName) -> str:
         if any(len(part.encode()) > _NAME_BYTES_MAX for part in name):
             return f"table and schema names of at most {_NAME_BYTES_MAX} bytes"
         schema = self.quote_literal(name[-2]) if len(name) > 1 else "null"
-        rights = self.fetch_first_column(
-            _LACKING.format(table=self.quote_literal(self.quote_table_name(name)), schema=schema)
+        missing_privileges = self.fetch_first_column(
+            _MISSING_PRIVILEGES_SQL.format(
+                table=self.quote_literal(self.quote_table_name(name)), schema=schema
+            )
         )
-        return ", and ".join(rights)
+        return ", and ".join(missing_privileges)
 
     def get_not_null_columns(self, name: TableName) -> set[str]:
-        listed = self.run(
+        result_rows = self.run(
             "select attname from pg_attribute join pg_type t on t.oid = atttypid"
             f" where attrelid = {self.quote_literal(self.quote_table_name(name))}::regclass and (attnotnull"
             " or typnotnull)"
         )
-        return {column for (column,) in listed}
+        return {column for (column,) in result_rows}
 
     def get_dataset(self, name: TableName) -> DatasetLocation | None:
         return build_table_dataset_name(
@@ -560,7 +569,7 @@ class PostgreSQLEngine(Engine):
             self.quote_literal(self.quote_table_name(name)),
             self.create_temp_table(f"{query} limit 0"),
         )
-        if self.run(_OTHER_TYPES.format(table=table, staged=self.quote_literal(empty))):
+        if self.run(_LOSSY_COLUMNS_SQL.format(table=table, staged=self.quote_literal(empty))):
             return True
         # The trigger of a foreign key locks rows, which a read-only transaction must not.
         if self.run(
@@ -593,10 +602,10 @@ class PostgreSQLEngine(Engine):
         self.allow_deletes(self.quote_table_name(name))
 
     def allow_deletes(self, table: str) -> None:
-        keyless = self._find_missing_replica_identities(table)
-        if problem := _describe_replica_identity_problem(keyless):
+        keyless_tables = self._find_missing_replica_identities(table)
+        if problem := _describe_replica_identity_problem(keyless_tables):
             raise build_unwritable_error("table_not_replaceable", problem)
-        for partition, may_alter, _ in keyless:
+        for partition, may_alter, _ in keyless_tables:
             statement = f"ALTER TABLE {partition} REPLICA IDENTITY FULL"
             if not may_alter:
                 problem = (
@@ -609,16 +618,16 @@ class PostgreSQLEngine(Engine):
             self.run(statement)
 
     def replace_rows(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
-        table, listed = self.quote_table_name(name), ", ".join(map(self.quote_identifier, columns))
+        table, column_list = self.quote_table_name(name), ", ".join(map(self.quote_identifier, columns))
         if staged[0] == "(" and not where:
-            self._replace_without_staging(table, listed, staged)
+            self._replace_without_staging(table, column_list, staged)
             return
         types, values = (
             self.get_column_types(staged),
             {column: self.quote_identifier(column) for column in columns},
         )
         for column, kind in self.run(
-            _OTHER_TYPES.format(table=self.quote_literal(table), staged=self.quote_literal(staged))
+            _LOSSY_COLUMNS_SQL.format(table=self.quote_literal(table), staged=self.quote_literal(staged))
         ):
             values[column] = f"cast({self.quote_identifier(column)} as {kind})"
             is_changed = f"cast({values[column]} as {types[column]}) <> {self.quote_identifier(column)}"
@@ -632,26 +641,26 @@ class PostgreSQLEngine(Engine):
                 )
         self.allow_deletes(table)
         self._execute(
-            f"delete from {table} where {where or 'true'}; insert into {table} ({listed})"
+            f"delete from {table} where {where or 'true'}; insert into {table} ({column_list})"
             f" overriding system value select {', '.join(values.values())} from {staged}"
         )
 
 
-def _describe_replica_identity_problem(keyless: Sequence[tuple[Any, ...]]) -> str:
-    """The refusal for the rows of `_WITHOUT_IDENTITY`; empty if `FULL` serves for all of them."""
-    for table, _, why in keyless:
-        if why:
+def _describe_replica_identity_problem(keyless_tables: Sequence[tuple[Any, ...]]) -> str:
+    """The refusal for the rows of `_MISSING_REPLICA_IDENTITY_SQL`; empty if `FULL` serves for all of them."""
+    for table, _, reason in keyless_tables:
+        if reason:
             return (
                 f"{table} belongs to a publication but has no key, and REPLICA IDENTITY FULL would not work,"
-                f" because {why}. Add a primary key to the table, and include the key's columns in the"
+                f" because {reason}. Add a primary key to the table, and include the key's columns in the"
                 " publication."
             )
     return ""
 
 
-def _build_out_of_range_error(column: str, what: str) -> UnwritableError:
+def _build_out_of_range_error(column: str, description: str) -> UnwritableError:
     problem = (
-        f"Cannot apply the permit's obligations to column {column!r}, because it contains {what}. Replace"
+        f"Cannot apply the permit's obligations to column {column!r}, because it contains {description}. Replace"
         " those values in the query."
     )
     return build_unwritable_error("obligation_column_invalid", problem, column=column)

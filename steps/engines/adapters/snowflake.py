@@ -21,7 +21,7 @@ from comity.node.client.step_schemas import DatasetLocation
 from comity.steps.engines.adapters.generic_dbapi import GenericDbApiEngine
 from comity.steps.engines.engine_base import (
     IS_VIEW,
-    PSEUDONYM_FORM,
+    PSEUDONYM_PATTERN,
     ColumnFunction,
     ComputedColumn,
     EngineFailedError,
@@ -32,7 +32,7 @@ from comity.steps.engines.engine_base import (
 from comity.steps.engines.table import TableName
 from comity.steps.storage.dataset_names import build_table_dataset_name
 
-_TYPES: Final[dict[str, tuple[TypeFamily, str, str]]] = {
+_TYPE_INFO: Final[dict[str, tuple[TypeFamily, str, str]]] = {
     "text": ("text", "string", "sha2({0}, 256)"),
     r"number\(\d+,0\)": ("whole", "int64", "cast({0} as text)"),
     # The text of a float has only about ten digits. The difference from that text has the others.
@@ -64,26 +64,26 @@ class SnowflakeEngine(GenericDbApiEngine):
     has_snapshots = False
     can_restrict = True
     can_search = True
-    joins = True
-    types: ClassVar[Mapping[str, str]] = {
-        **GenericDbApiEngine.types,
+    computes_via_join = True
+    widest_types: ClassVar[Mapping[str, str]] = {
+        **GenericDbApiEngine.widest_types,
         "time": "timestamp_ntz",
         "zoned": "timestamp_tz",
     }
 
-    _written: tuple[TableName, str] = ((), "")
+    _last_write: tuple[TableName, str] = ((), "")
     """The table that the transaction has written, and its new rows."""
 
     def quote_table_name(self, name: TableName) -> str:
         """A writer hashes the rows that it has inserted. The table may have those of another writer by then."""
-        is_written = self._written[0] and self._written[0] == self._qualify_table_name(name)
-        return self._written[1] if is_written else super().quote_table_name(name)
+        is_written = self._last_write[0] and self._last_write[0] == self._qualify_table_name(name)
+        return self._last_write[1] if is_written else super().quote_table_name(name)
 
     def is_transient(self, error: Exception) -> bool:
         return getattr(error, "sqlstate", None) != _NO_ACTIVE_WAREHOUSE and super().is_transient(error)
 
     def drop_temporaries(self) -> None:
-        self._written = ((), "")
+        self._last_write = ((), "")
         super().drop_temporaries()
 
     def get_column_types(self, rows: str) -> dict[str, str]:
@@ -107,16 +107,20 @@ class SnowflakeEngine(GenericDbApiEngine):
         self, rows: str, column: str, function: ColumnFunction, result: str
     ) -> ComputedColumn:
         kind, results = self.get_column_types(rows)[column], generate_temp_name()
-        keyed = self._build_distinct_values_query(rows, column, kind)
-        keys = self.create_temp_table(f"select row_number() over (order by k) as n, k, v from ({keyed})")
+        distinct_query = self._build_distinct_values_query(rows, column, kind)
+        keys = self.create_temp_table(
+            f"select row_number() over (order by k) as n, k, v from ({distinct_query})"
+        )
         self.run(f"create temporary table {results} (v variant)")
         self.temporaries.append(results)
         with tempfile.TemporaryDirectory() as folder:
             for batch in self.iter_row_batches(f"select n, v from {keys}"):
-                changed = (
+                new_values = (
                     function(_to_arrow_array([value for _, value in batch], kind)).cast("string").to_pylist()
                 )
-                lines = (json.dumps({"n": int(n), "c": c}) for (n, _), c in zip(batch, changed, strict=True))
+                lines = (
+                    json.dumps({"n": int(n), "c": c}) for (n, _), c in zip(batch, new_values, strict=True)
+                )
                 file = Path(folder, f"{batch[0][0]}.json")
                 file.write_text("\n".join(lines), encoding="ascii")
                 self.run(f"put {self.quote_literal(f'file://{file.as_posix()}')} @%{results}")
@@ -143,7 +147,7 @@ class SnowflakeEngine(GenericDbApiEngine):
         )
 
     def build_pseudonym_test_sql(self, text: str) -> str:
-        return f"regexp_like(collate({text}, ''), '{PSEUDONYM_FORM}')"
+        return f"regexp_like(collate({text}, ''), '{PSEUDONYM_PATTERN}')"
 
     def build_text_extraction_sql(self, value: str, type_name: str) -> str | None:
         if type_name == "binary":
@@ -167,27 +171,30 @@ class SnowflakeEngine(GenericDbApiEngine):
         return super().load_rows(rows).rename(columns=str.lower)
 
     def _qualify_table_name(self, name: TableName) -> TableName:
-        whole = (self.connection.database, self.connection.schema)[: 3 - len(name)] + name
-        if not all(whole):
+        full_name = (self.connection.database, self.connection.schema)[: 3 - len(name)] + name
+        if not all(full_name):
             raise EngineFailedError(
                 f"Cannot resolve {self.quote_table_name(name)}, because the connection has no default database or"
                 " schema. Set both on the connection."
             )
-        return whole
+        return full_name
 
-    def _query_information_schema(self, what: str, view: str, name: TableName, also: str = "") -> list[str]:
+    def _query_information_schema(
+        self, expression: str, view: str, name: TableName, extra_condition: str = ""
+    ) -> list[str]:
         """A column of `information_schema`, for the rows about a schema or a table."""
         parts = zip(("table_schema", "table_name"), name[1:], strict=False)
         where = " and ".join(f"{column} = {self.quote_literal(part)}" for column, part in parts)
         return self.fetch_first_column(
-            f"select {what} from {self.quote_identifier(name[0])}.information_schema.{view} where {where} {also}"
+            f"select {expression} from {self.quote_identifier(name[0])}.information_schema.{view} where"
+            f" {where} {extra_condition}"
         )
 
     def find_table(self, name: TableName) -> TableName | None:
-        whole = self._qualify_table_name(name)
+        full_name = self._qualify_table_name(name)
         return (
-            whole
-            if any(self._query_information_schema("1", view, whole) for view in ("tables", "views"))
+            full_name
+            if any(self._query_information_schema("1", view, full_name) for view in ("tables", "views"))
             else None
         )
 
@@ -195,10 +202,10 @@ class SnowflakeEngine(GenericDbApiEngine):
         return self._query_information_schema("table_name", "tables", name[:2])
 
     def find_replace_blocker(self, name: TableName) -> str:
-        plain = "and table_type = 'BASE TABLE' and is_dynamic = 'NO' and is_hybrid = 'NO'"
+        regular_table_filter = "and table_type = 'BASE TABLE' and is_dynamic = 'NO' and is_hybrid = 'NO'"
         return (
             ""
-            if self._query_information_schema("1", "tables", name, plain)
+            if self._query_information_schema("1", "tables", name, regular_table_filter)
             else f"{IS_VIEW} or another kind of non-standard table"
         )
 
@@ -214,23 +221,28 @@ class SnowflakeEngine(GenericDbApiEngine):
 
     def create_table(self, name: TableName, query: str) -> None:
         super().create_table(name, query)
-        self._written = self._qualify_table_name(name), f"({query})"
+        self._last_write = self._qualify_table_name(name), f"({query})"
 
     def replace_rows(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
         super().replace_rows(name, columns, staged, where)
-        self._written = name, staged
+        self._last_write = name, staged
 
     def lock_table(self, name: TableName) -> None:
         """`DELETE` takes the lock later. Temporary tables need a schema: that of the table, if the session has none."""
-        whole, before = self._qualify_table_name(name), (self.connection.database, self.connection.schema)
-        schemata = self.run(
-            f"select schema_name from {self.quote_identifier(whole[0])}.information_schema.schemata"
+        full_name, session_schema = (
+            self._qualify_table_name(name),
+            (self.connection.database, self.connection.schema),
         )
-        if (whole[1],) not in schemata:
+        schemata = self.run(
+            f"select schema_name from {self.quote_identifier(full_name[0])}.information_schema.schemata"
+        )
+        if (full_name[1],) not in schemata:
             # This needs a right even if the schema exists, and it changes the schema of the session.
-            self.run(f"create schema if not exists {self.quote_table_name(whole[:2])}")
-        if (whole[1],) not in schemata or not all(before):
-            self.run(f"use schema {self.quote_table_name(before if all(before) else whole[:2])}")
+            self.run(f"create schema if not exists {self.quote_table_name(full_name[:2])}")
+        if (full_name[1],) not in schemata or not all(session_schema):
+            self.run(
+                f"use schema {self.quote_table_name(session_schema if all(session_schema) else full_name[:2])}"
+            )
 
 
 def _get_type_name(column: Any) -> str:
@@ -244,7 +256,7 @@ def _get_type_name(column: Any) -> str:
 
 
 def _get_type_info(kind: str) -> tuple[TypeFamily, str, str]:
-    return next(entry for form, entry in _TYPES.items() if re.fullmatch(form, kind))
+    return next(entry for pattern, entry in _TYPE_INFO.items() if re.fullmatch(pattern, kind))
 
 
 def _to_arrow_array(values: Sequence[Any], kind: str) -> Any:

@@ -23,7 +23,7 @@ from comity.node.client.step_schemas import DatasetLocation
 from comity.steps.engines.engine_base import (
     BATCH_ROWS,
     IS_VIEW,
-    PSEUDONYM_FORM,
+    PSEUDONYM_PATTERN,
     ColumnFunction,
     ComputedColumn,
     Engine,
@@ -44,12 +44,12 @@ TASK_ROWS = 250_000
 _GROUPS: Final = 16**3
 _TASKS_MIN: Final = 48
 """Each task then has under 128 groups. With more, Spark sorts all its rows before it collects them."""
-_TASKS_WORTH: Final = 8
+_REPARTITION_THRESHOLD_TASKS: Final = 8
 """With rows for fewer tasks, that sort costs less than the start of `_TASKS_MIN` tasks."""
-_FILES: Final = ("parquet", "orc", "avro", "json", "csv")
-_LAKES: Final = ("delta", "iceberg")
+_FILE_FORMATS: Final = ("parquet", "orc", "avro", "json", "csv")
+_LAKE_FORMATS: Final = ("delta", "iceberg")
 """These formats replace rows in one commit of their own."""
-_KINDS: Final[dict[TypeFamily, str]] = {
+_TYPE_FAMILIES: Final[dict[TypeFamily, str]] = {
     "nested": r".*\b(struct<|map<|variant\b).*",
     "text": r"string( collate .*)?|(var)?char\(.*",
     "whole": r"(tiny|small|big)?int",
@@ -57,7 +57,7 @@ _KINDS: Final[dict[TypeFamily, str]] = {
     "zoned": r"timestamp",
     "time": r"date|timestamp_ntz",
 }
-_IN_ARROW: Final = {
+_ARROW_TYPES: Final = {
     "tinyint": "int8",
     "smallint": "int16",
     "int": "int32",
@@ -70,9 +70,9 @@ _IN_ARROW: Final = {
     "void": "string",
 }
 """The types that functions can get, apart from texts, decimals, and times with a zone."""
-_SHORT: Final = r"(tiny|small|big)?int|boolean|float|double|date|timestamp(_ntz)?|decimal\(\d+,[0-6]\)"
+_SIMPLE_TYPES: Final = r"(tiny|small|big)?int|boolean|float|double|date|timestamp(_ntz)?|decimal\(\d+,[0-6]\)"
 """Types whose text has no comma, and is the same in every session. That of longer decimals may have an exponent."""
-_HOLDS_TEXT: Final = r"string|char|variant|binary"
+_TYPES_WITH_TEXT: Final = r"string|char|variant|binary"
 _AS_JSON: Final = (
     "to_json(named_struct('v', {}), map('timeZone', 'UTC', 'ignoreNullFields', 'false', 'timestampFormat',"
     " 'yyyy-MM-dd HH:mm:ss.SSSSSS', 'timestampNTZFormat', 'yyyy-MM-dd HH:mm:ss.SSSSSS'))"
@@ -83,9 +83,9 @@ class SparkEngine(Engine):
     dialect = "spark"
     drivers = ("pyspark",)
     parser = "spark"
-    stages = False
+    requires_staging = False
     has_snapshots = False
-    types: ClassVar[Mapping[str, str]] = {
+    widest_types: ClassVar[Mapping[str, str]] = {
         "text": "string",
         "whole": "bigint",
         "fraction": "double",
@@ -95,13 +95,13 @@ class SparkEngine(Engine):
 
     def __init__(self, connection: Any) -> None:
         super().__init__(connection)
-        self._releases = ExitStack()
-        self._pending: dict[TableName, tuple[str, Callable[[], object]]] = {}
+        self._cleanups = ExitStack()
+        self._pending_writes: dict[TableName, tuple[str, Callable[[], object]]] = {}
         """The new rows of each table that the transaction has written, and the function that commits them."""
 
     @classmethod
-    def accepts_connection(cls, given: object) -> bool:
-        return any(base.__name__ == "SparkSession" for base in type(given).__mro__)
+    def accepts_connection(cls, candidate: object) -> bool:
+        return any(base.__name__ == "SparkSession" for base in type(candidate).__mro__)
 
     def quote_identifier(self, name: str) -> str:
         if "${" in name:
@@ -113,12 +113,12 @@ class SparkEngine(Engine):
 
     def quote_table_name(self, name: TableName) -> str:
         """A transaction reads its own rows in place of a table that it has written."""
-        own = (
+        pending_rows = (
             rows
-            for whole, (rows, _) in self._pending.items()
-            if whole[-len(name) :] == self._lowercase_name(name)
+            for full_name, (rows, _) in self._pending_writes.items()
+            if full_name[-len(name) :] == self._lowercase_name(name)
         )
-        return next(own, None) or super().quote_table_name(name)
+        return next(pending_rows, None) or super().quote_table_name(name)
 
     def _lowercase_name(self, name: TableName) -> TableName:
         return tuple(map(self.fold_case, name))
@@ -133,13 +133,13 @@ class SparkEngine(Engine):
         with _translate_executor_errors():
             return list(map(tuple, self.connection.sql(sql).collect()))
 
-    def format_error(self, error: Exception, *, hides: bool) -> str:
-        condition = re.match(r"\[[A-Z_.]+\] ", str(error)) if hides else None
-        return (condition[0] if condition else "") + super().format_error(error, hides=hides)
+    def format_error(self, error: Exception, *, hide_values: bool) -> str:
+        condition = re.match(r"\[[A-Z_.]+\] ", str(error)) if hide_values else None
+        return (condition[0] if condition else "") + super().format_error(error, hide_values=hide_values)
 
-    def _register_cleanup(self, release: Callable[..., object], *arguments: object) -> None:
+    def _register_cleanup(self, cleanup: Callable[..., object], *arguments: object) -> None:
         """Release something when the transaction ends."""
-        self._releases.callback(_call_ignoring_errors, release, *arguments)
+        self._cleanups.callback(_call_ignoring_errors, cleanup, *arguments)
 
     def to_dataframe(self, rows: str) -> Any:
         return self.connection.sql(f"select * from {rows} comity_rows")
@@ -163,8 +163,8 @@ class SparkEngine(Engine):
         return self.create_temporary_view(frame)
 
     def drop_temporaries(self) -> None:
-        self._pending.clear()
-        self._releases.close()
+        self._pending_writes.clear()
+        self._cleanups.close()
 
     @contextmanager
     def open_transaction(self, *, writes: bool) -> Generator[None]:
@@ -172,8 +172,8 @@ class SparkEngine(Engine):
         del writes
         try:
             yield
-            commits = [commit for _, commit in self._pending.values()]
-            self._pending.clear()
+            commits = [commit for _, commit in self._pending_writes.values()]
+            self._pending_writes.clear()
             for commit in commits:
                 commit()
         finally:
@@ -188,7 +188,7 @@ class SparkEngine(Engine):
         return dict(types)
 
     def get_type_family(self, name: str) -> TypeFamily:
-        return match_type_family(_KINDS, name)
+        return match_type_family(_TYPE_FAMILIES, name)
 
     def build_empty_array(self, rows: str, column: str) -> Any:
         from comity.steps.tables.arrow import pa
@@ -198,7 +198,7 @@ class SparkEngine(Engine):
             return pa.array([], pa.decimal128(*map(int, digits.groups())))
         if self.get_type_family(kind) == "zoned":
             return pa.array([], pa.timestamp("us", "UTC"))
-        alias = "string" if self.get_type_family(kind) == "text" else _IN_ARROW.get(kind)
+        alias = "string" if self.get_type_family(kind) == "text" else _ARROW_TYPES.get(kind)
         return None if alias is None else pa.array([], pa.type_for_alias(alias))
 
     def _build_string_cast(self, column: str, kind: str) -> str:
@@ -226,8 +226,8 @@ class SparkEngine(Engine):
         @redact_errors
         def transform_strings(texts: Any) -> Any:
             encoded = pa.array(texts, pa.string()).dictionary_encode(null_encoding="encode")
-            changed = function(_parse_strings(encoded.dictionary, kind)).cast(pa.string())
-            return changed.take(encoded.indices).to_pandas()
+            results = function(_parse_strings(encoded.dictionary, kind)).cast(pa.string())
+            return results.take(encoded.indices).to_pandas()
 
         def run_udf(texts):  # type: ignore[no-untyped-def]  # noqa: ANN001, ANN202  # PySpark interprets type hints
             try:
@@ -250,8 +250,8 @@ class SparkEngine(Engine):
 
     def build_pseudonym_test_sql(self, text: str) -> str:
         # In Java, `$` also matches before a last line break, and a list of characters is faster than two ranges.
-        form = PSEUDONYM_FORM.replace("$", r"\z").replace("0-9a-f", "0123456789abcdef")
-        return f"cast({text} as string) rlike {self.quote_literal(form)}"
+        pattern = PSEUDONYM_PATTERN.replace("$", r"\z").replace("0-9a-f", "0123456789abcdef")
+        return f"cast({text} as string) rlike {self.quote_literal(pattern)}"
 
     def build_text_extraction_sql(self, value: str, type_name: str) -> str | None:
         # The way through bytes drops a collation.
@@ -265,7 +265,7 @@ class SparkEngine(Engine):
                 f"array_join(transform({value}, {item} -> {self.build_text_extraction_sql(item, array[1])}),"
                 " chr(10))"
             )
-        return text if re.search(_HOLDS_TEXT, type_name) else None
+        return text if re.search(_TYPES_WITH_TEXT, type_name) else None
 
     def build_regex_match_sql(self, text: str, pattern: str) -> str:
         return f"({text} rlike {self.quote_literal(pattern)})"
@@ -279,20 +279,26 @@ class SparkEngine(Engine):
     def compute_group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
         texts, cells = list[str](), list[str]()
         for number, (name, kind) in enumerate(types.items()):
-            is_short, cell = re.fullmatch(_SHORT, kind), f"c{number}"
-            is_cast = is_short or self.get_type_family(kind) == "text"
+            is_simple, cell = re.fullmatch(_SIMPLE_TYPES, kind), f"c{number}"
+            is_cast = is_simple or self.get_type_family(kind) == "text"
             texts.append(
                 f"{self._build_string_cast(name, kind) if is_cast else _AS_JSON.format(self.quote_identifier(name))}"
                 f" as {cell}"
             )
-            cell = cell if is_short else f"concat(octet_length({cell}), ':', {cell})"
+            cell = cell if is_simple else f"concat(octet_length({cell}), ':', {cell})"
             cells.append(f"coalesce({cell}, '-')")
-        named, joined = ", ".join(texts), ", ',', ".join(cells)
-        hashes = f"select sha2(concat({joined}), 256) as h from (select {named} from {rows} comity_rows)"
-        spread = f"select /*+ repartition({self._build_task_count_hint(rows)}g) */ left(h, 3) as g, h from ({hashes})"
+        select_list, joined = ", ".join(texts), ", ',', ".join(cells)
+        hashes = (
+            f"select sha2(concat({joined}), 256) as h from (select {select_list} from {rows} comity_rows)"
+        )
+        repartitioned = (
+            f"select /*+ repartition({self._build_task_count_hint(rows)}g) */ left(h, 3) as g,"
+            f" h from ({hashes})"
+        )
         groups = self.run(
             "select sha2(concat_ws('', sort_array(collect_list(entry))), 256), sum(n) from"
-            f" (select g, concat(h, count(*), ',') as entry, count(*) as n from ({spread}) group by h, g) group by g"
+            " (select g, concat(h, count(*), ',') as entry,"
+            f" count(*) as n from ({repartitioned}) group by h, g) group by g"
         )
         return [(digest, int(count)) for digest, count in groups]
 
@@ -302,8 +308,12 @@ class SparkEngine(Engine):
         # A count is worth no job if the size is small, or unknown.
         if not re.search(r"sizeInBytes=[\d.]+ [MGT]iB", plan):
             return ""
-        needed = self.count_rows(rows) // TASK_ROWS
-        return f"{min(max(needed, _TASKS_MIN), _GROUPS)}, " if needed >= _TASKS_WORTH else ""
+        tasks_needed = self.count_rows(rows) // TASK_ROWS
+        return (
+            f"{min(max(tasks_needed, _TASKS_MIN), _GROUPS)}, "
+            if tasks_needed >= _REPARTITION_THRESHOLD_TASKS
+            else ""
+        )
 
     def load_rows(self, rows: str) -> object:
         return self.to_dataframe(rows).toPandas()
@@ -318,8 +328,8 @@ class SparkEngine(Engine):
         return (entry.name,) if entry.isTemporary else (entry.catalog, *entry.namespace, entry.name)
 
     def list_sibling_tables(self, name: TableName) -> list[str]:
-        listed = self.run(f"show tables in {super().quote_table_name(name[:-1])}") if name[:-1] else []
-        return [table for _, table, is_temporary in listed if not is_temporary]
+        result_rows = self.run(f"show tables in {super().quote_table_name(name[:-1])}") if name[:-1] else []
+        return [table for _, table, is_temporary in result_rows if not is_temporary]
 
     def _read_table_metadata(self, table: str) -> dict[str, str]:
         """The catalogue's entry for a table, without its columns."""
@@ -329,21 +339,21 @@ class SparkEngine(Engine):
         )
 
     def find_replace_blocker(self, name: TableName) -> str:
-        about, cure = (
+        metadata, remedy = (
             self._read_table_metadata(self.quote_table_name(name)),
             "Use a Delta or Iceberg table, or let Comity create the table",
         )
-        if about.get("Type", "VIEW") == "VIEW" and "Provider" not in about:
+        if metadata.get("Type", "VIEW") == "VIEW" and "Provider" not in metadata:
             return IS_VIEW
-        if (provider := about.get("Provider", "").lower()) in _LAKES:
+        if (provider := metadata.get("Provider", "").lower()) in _LAKE_FORMATS:
             return ""
-        for why, is_so in (
-            (f"its provider is {provider}", provider not in _FILES),
-            ("it is an external table", about.get("Type") != "MANAGED"),
-            ("it is a partitioned Spark table", "# Partition Information" in about),
+        for reason, applies in (
+            (f"its provider is {provider}", provider not in _FILE_FORMATS),
+            ("it is an external table", metadata.get("Type") != "MANAGED"),
+            ("it is a partitioned Spark table", "# Partition Information" in metadata),
         ):
-            if is_so:
-                return f"{why}, so Spark cannot replace its files atomically. {cure}"
+            if applies:
+                return f"{reason}, so Spark cannot replace its files atomically. {remedy}"
         return ""
 
     def get_not_null_columns(self, name: TableName) -> set[str]:
@@ -364,22 +374,22 @@ class SparkEngine(Engine):
         if not catalog.databaseExists(self.quote_table_name(name[:-1])):
             self.run(f"create schema if not exists {self.quote_table_name(name[:-1])}")
         provider = self.connection.conf.get("spark.sql.sources.default")
-        if provider.lower() in _LAKES or self.fold_case(name[0]) != "spark_catalog":
+        if provider.lower() in _LAKE_FORMATS or self.fold_case(name[0]) != "spark_catalog":
             rows = self.create_temp_table(query)
-            self._pending[self._lowercase_name(name)] = (
+            self._pending_writes[self._lowercase_name(name)] = (
                 rows,
                 lambda: self.run(f"create table {table} as select * from {rows}"),
             )
             return
-        listed = ", ".join(
+        column_list = ", ".join(
             f"{self.quote_identifier(col)} {kind}"
             for col, kind in self.get_column_types(f"({query})").items()
         )
-        staging, confirm = self._acquire_staging_table(name, f"({listed}) using {provider}")
+        staging, confirm_ownership = self._acquire_staging_table(name, f"({column_list}) using {provider}")
         self.run(f"insert into {staging} {query}")
 
         def commit() -> None:
-            confirm()
+            confirm_ownership()
             try:
                 self.run(f"alter table {staging} rename to {self.quote_table_name(name[1:])}")
             except Exception as exc:
@@ -387,7 +397,7 @@ class SparkEngine(Engine):
                     raise
                 raise EngineFailedError(
                     "The catalog does not support renaming tables, so Comity cannot create the table"
-                    f" atomically. Create it first by running: create table {table} ({listed}) using"
+                    f" atomically. Create it first by running: create table {table} ({column_list}) using"
                     f" {provider}"
                 ) from None
             _call_ignoring_errors(
@@ -395,90 +405,92 @@ class SparkEngine(Engine):
                 f"alter table {table} unset tblproperties if exists ('comity.writer', 'comity.sign')",
             )
 
-        self._pending[self._lowercase_name(name)] = staging, commit
+        self._pending_writes[self._lowercase_name(name)] = staging, commit
 
     def replace_rows(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
         del columns
         table = self.quote_table_name(name)
-        listed = ", ".join(map(self.quote_identifier, types := self.get_column_types(table)))
-        if self._read_table_metadata(table)["Provider"].lower() in _LAKES:
+        column_list = ", ".join(map(self.quote_identifier, types := self.get_column_types(table)))
+        if self._read_table_metadata(table)["Provider"].lower() in _LAKE_FORMATS:
             cast = ", ".join(
                 f"cast({self.quote_identifier(n)} as {kind}) as {self.quote_identifier(n)}"
                 for n, kind in types.items()
             )
             rows = self.create_temp_table(f"select {cast} from {staged} comity_rows")
-            replaced = importlib.import_module("pyspark.sql.functions").expr(where or "true")
-            self._pending[self._lowercase_name(name)] = (
+            overwrite_condition = importlib.import_module("pyspark.sql.functions").expr(where or "true")
+            self._pending_writes[self._lowercase_name(name)] = (
                 rows,
-                lambda: self.to_dataframe(rows).writeTo(table).overwrite(replaced),
+                lambda: self.to_dataframe(rows).writeTo(table).overwrite(overwrite_condition),
             )
             return
-        staging, confirm = self._acquire_staging_table(name, f"like {table}", moves=True)
+        staging, confirm_ownership = self._acquire_staging_table(name, f"like {table}", relocate=True)
         self.run(f"refresh table {table}")
-        others = f" union all select {listed} from {table} where ({where}) is not true" if where else ""
-        self.run(f"insert into {staging} select {listed} from {staged} comity_rows{others}")
+        retained_rows_sql = (
+            f" union all select {column_list} from {table} where ({where}) is not true" if where else ""
+        )
+        self.run(f"insert into {staging} select {column_list} from {staged} comity_rows{retained_rows_sql}")
 
         def commit() -> None:
-            confirm()
+            confirm_ownership()
             old, new = (
-                self.quote_literal(self._read_table_metadata(holder)["Location"])
-                for holder in (table, staging)
+                self.quote_literal(self._read_table_metadata(table_name)["Location"])
+                for table_name in (table, staging)
             )
             self.run(f"alter table {staging} set tblproperties ('comity.old' = {old})")
             self.run(f"alter table {table} set location {new}")
 
-        self._pending[self._lowercase_name(name)] = staging, commit
+        self._pending_writes[self._lowercase_name(name)] = staging, commit
 
     def _acquire_staging_table(
-        self, name: TableName, form: str, *, moves: bool = False
+        self, name: TableName, definition: str, *, relocate: bool = False
     ) -> tuple[str, Callable[[], None]]:
         """Wait for other writers, and make an empty staging table. The function checks that it is still this one's."""
-        hashed, writer = (
+        name_hash, writer = (
             hashlib.sha256(self.fold_case(name[-1]).encode()).hexdigest()[:16],
             generate_temp_name(),
         )
-        staging = self.quote_table_name((*name[:-1], f"comity_staging_{hashed}"))
-        seen, since = dict[str, str](), time.monotonic()
+        staging = self.quote_table_name((*name[:-1], f"comity_staging_{name_hash}"))
+        last_properties, since = dict[str, str](), time.monotonic()
         while True:
-            if now := self._read_table_properties(staging):
-                if now != seen:
-                    seen, since = now, time.monotonic()
+            if properties := self._read_table_properties(staging):
+                if properties != last_properties:
+                    last_properties, since = properties, time.monotonic()
                 elif time.monotonic() - since > LEASE_SECONDS:
-                    self._drop_staging_table(name, staging, now.get("comity.writer"))
+                    self._drop_staging_table(name, staging, properties.get("comity.writer"))
                 time.sleep(LEASE_SECONDS / 60)
                 continue
             try:
-                self.run(f"create table {staging} {form} tblproperties ('comity.writer' = '{writer}')")
+                self.run(f"create table {staging} {definition} tblproperties ('comity.writer' = '{writer}')")
                 break
             except Exception:
                 if not self._read_table_properties(staging):
                     raise
         self._register_cleanup(self._drop_staging_table, name, staging, writer)
-        if moves:
+        if relocate:
             folder = (
                 f"{self._read_table_metadata(staging)['Location'].rpartition('/')[0]}/{name[-1]}.{writer}"
             )
             self.run(f"alter table {staging} set location {self.quote_literal(folder)}")
-        ended = threading.Event()
+        stop_event = threading.Event()
 
         def send_heartbeats() -> None:
-            while not ended.wait(LEASE_SECONDS / 6):
+            while not stop_event.wait(LEASE_SECONDS / 6):
                 _call_ignoring_errors(
                     self.run,
                     f"alter table {staging} set tblproperties ('comity.sign' = '{generate_temp_name()}')",
                 )
 
         def confirm_ownership() -> None:
-            ended.set()
-            signs.join()
+            stop_event.set()
+            heartbeat_thread.join()
             if self._read_table_properties(staging).get("comity.writer") != writer:
                 raise EngineUnavailableError(
                     "Another run took over the write to this table. Materialize the asset again."
                 )
 
-        (signs := threading.Thread(target=send_heartbeats, daemon=True)).start()
-        self._register_cleanup(signs.join)
-        self._register_cleanup(ended.set)
+        (heartbeat_thread := threading.Thread(target=send_heartbeats, daemon=True)).start()
+        self._register_cleanup(heartbeat_thread.join)
+        self._register_cleanup(stop_event.set)
         return staging, confirm_ownership
 
     def _read_table_properties(self, table: str) -> dict[str, str]:
@@ -499,18 +511,18 @@ class SparkEngine(Engine):
             or properties.get("comity.writer") != writer
         ):
             return
-        both = (
+        tables = (
             (staging, super().quote_table_name(name))
             if "comity.old" in properties and self.find_table(name)
             else ()
         )
-        if len({self._read_table_metadata(table)["Location"] for table in both}) == 1:
+        if len({self._read_table_metadata(table)["Location"] for table in tables}) == 1:
             self.run(f"alter table {staging} set location {self.quote_literal(properties['comity.old'])}")
         self.run(f"drop table if exists {staging}")
 
 
 def _parse_strings(texts: Any, kind: Any) -> Any:
-    """The values behind the texts of `Spark._text`."""
+    """The values behind the texts of `SparkEngine._build_string_cast`."""
     from comity.steps.tables.arrow import pa
 
     values = pa.array(texts, pa.string())
@@ -529,8 +541,8 @@ def free_checkpoint(frame: Any) -> None:
 
 
 def _drop_view(session: Any, view: str) -> None:
-    classic = getattr(session, "__dict__", {}).get("_jsparkSession")
-    (classic.sessionState().catalog() if classic else session.catalog).dropTempView(view)
+    jvm_session = getattr(session, "__dict__", {}).get("_jsparkSession")
+    (jvm_session.sessionState().catalog() if jvm_session else session.catalog).dropTempView(view)
 
 
 @contextmanager

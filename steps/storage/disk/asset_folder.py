@@ -17,10 +17,10 @@ A version gets the rights that somebody gave to the file before it: mode, group 
 
 A file and its sidecar replace the earlier pair only when the node has recorded the new version. Until then, only the
 new bytes are staged. After that, their sidecar is staged with them. If a process ends in between, the next process
-finishes its work (`AssetFolder.finish`).
+finishes its work (`AssetFolder.commit_pending`).
 
 Only one process at a time moves pairs in a folder. A version never replaces a later version, unless the later one was
-rolled back (`AssetFolder.put_back`).
+rolled back (`AssetFolder.restore_version`).
 
 This module trusts no names and no files that a partner made.
 """
@@ -53,9 +53,9 @@ from comity.steps.storage.disk.file_names import (
     validate_key_segment,
 )
 from comity.steps.storage.disk.file_system import (
-    GROUP,
-    PRIVATE,
-    SHARED,
+    GROUP_MODES,
+    PRIVATE_MODES,
+    SHARED_MODES,
     PermissionModes,
     copy_permissions,
     flush_folder,
@@ -73,7 +73,7 @@ from comity.steps.storage.disk.large_files import (
     open_if_large,
 )
 from comity.steps.storage.disk.locks import (
-    LOCK_ENDING,
+    LOCK_SUFFIX,
     WriterLock,
     delete_staged,
     get_lock_path,
@@ -95,9 +95,9 @@ from comity.steps.tables.open_file import OpenFile
 if TYPE_CHECKING:
     from comity.protocol.bodies.execution import MaterializationRecord
 
-SIDECAR_ENDING: Final = ".comity"
+SIDECAR_SUFFIX: Final = ".comity"
 
-NEXT_FOLDER: Final = ".next"
+STAGING_FOLDER: Final = ".next"
 """Folder for staged versions, next to the file. No part of an asset's key begins with a dot."""
 VERSIONS_FOLDER: Final = ".versions"
 """Folder for earlier versions, next to the file. Their ascending numbers (hex) are their generations, if known."""
@@ -105,12 +105,12 @@ RESULTS_FOLDER: Final = ".results"
 """Folder for versions whose copies need an approval of each version, next to the file."""
 INTERMEDIATE_FOLDER: Final = ".intermediate"
 """Folder below the root for the values between the ops of a graph."""
-_ROLLED_BACK_ENDING: Final = ".back"
-APART_FOLDER: Final = ".apart"
+_ROLLED_BACK_SUFFIX: Final = ".back"
+ISOLATED_FOLDER: Final = ".apart"
 """Folder below the root for results that are not promoted, because they were made in another way."""
-NEXT_MAX: Final = 16
+STAGED_VERSIONS_MAX: Final = 16
 """Most unfinished writes of one file that a read looks at. Each one is left by a crash between two lines of code."""
-LEFT_OVER_S: Final = 86_400
+ABANDONED_AFTER_S: Final = 86_400
 """Age of staged bytes after which their writer must have ended: no write lasts a day."""
 
 SIDECAR_BYTES_MAX: Final = 8 * 1_048_576
@@ -119,7 +119,7 @@ NAME_BYTES_MAX: Final = 255
 """Longest name in a directory that common file systems allow. It includes the sidecar's ending."""
 
 _READ_FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
-_PART_BYTES: Final = 1_048_576
+_CHUNK_BYTES: Final = 1_048_576
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,19 +140,19 @@ class AssetFolder:
 
     @property
     def _modes(self) -> PermissionModes:
-        own = GROUP if self.group else PRIVATE
-        return SHARED if self.shared else own
+        private_modes = GROUP_MODES if self.group else PRIVATE_MODES
+        return SHARED_MODES if self.shared else private_modes
 
     @property
     def _minimum_mode(self) -> int:
         """Rights that each file gets, whatever the one before had."""
-        return GROUP.file if self.group else 0
+        return GROUP_MODES.file if self.group else 0
 
-    def get_isolated_folder(self, way: str) -> AssetFolder:
+    def get_isolated_folder(self, name: str) -> AssetFolder:
         """The directory below this one for results of another way. It keeps no earlier versions."""
-        return AssetFolder(self.root / APART_FOLDER / way, shared=False)
+        return AssetFolder(self.root / ISOLATED_FOLDER / name, shared=False)
 
-    def resolve_path(self, asset: Sequence[str], partition: str, ending: str) -> Path:
+    def resolve_path(self, asset: Sequence[str], partition: str, suffix: str) -> Path:
         """The file of one partition of an asset.
 
         On a case-insensitive disk, a new partition gets an escaped name if its plain name has capitals or is taken.
@@ -161,14 +161,14 @@ class AssetFolder:
         Raises:
             ConfigError: the names do not make a file below the root.
         """
-        plain = self._build_path(asset, partition, ending, escape_case=False)
+        plain = self._build_path(asset, partition, suffix, escape_case=False)
         if self.shared or not is_case_sensitive_name(partition):
             return plain
-        escaped = self._build_path(asset, partition, ending, escape_case=True)
+        escaped = self._build_path(asset, partition, suffix, escape_case=True)
         folder = self.root.joinpath(*asset)
         if os.path.lexists(escaped):
             return escaped
-        ignores_case = os.path.lexists(folder / NEXT_FOLDER.upper())
+        ignores_case = os.path.lexists(folder / STAGING_FOLDER.upper())
         if not ignores_case:
             return plain
         with translate_disk_errors(f"Cannot read {folder}"):
@@ -182,29 +182,34 @@ class AssetFolder:
         if is_case_sensitive_name(partition):
             folder = self.root.joinpath(*map(validate_key_segment, asset))
             with translate_disk_errors(f"Cannot write to {folder}"):
-                self._create_folder(folder / NEXT_FOLDER)
+                self._create_folder(folder / STAGING_FOLDER)
 
-    def _build_path(self, asset: Sequence[str], partition: str, ending: str, *, escape_case: bool) -> Path:
+    def _build_path(self, asset: Sequence[str], partition: str, suffix: str, *, escape_case: bool) -> Path:
         parts = [validate_key_segment(part) for part in asset]
-        longest = NAME_BYTES_MAX - len(f".{ending}{SIDECAR_ENDING}")
+        max_name_bytes = NAME_BYTES_MAX - len(f".{suffix}{SIDECAR_SUFFIX}")
         if partition:
-            parts += encode_partition_path(partition, longest, escape_case=escape_case)
-        for part, most in ((parts[-1], longest), *((folder, NAME_BYTES_MAX) for folder in parts[:-1])):
-            if len(part.encode()) > most:
-                raise ConfigError(f"{part[:80]!r}... is too long for a file name. The limit is {most} bytes.")
-        return self.root.joinpath(*parts[:-1], f"{parts[-1]}.{ending}")
+            parts += encode_partition_path(partition, max_name_bytes, escape_case=escape_case)
+        for part, max_bytes in (
+            (parts[-1], max_name_bytes),
+            *((folder, NAME_BYTES_MAX) for folder in parts[:-1]),
+        ):
+            if len(part.encode()) > max_bytes:
+                raise ConfigError(
+                    f"{part[:80]!r}... is too long for a file name. The limit is {max_bytes} bytes."
+                )
+        return self.root.joinpath(*parts[:-1], f"{parts[-1]}.{suffix}")
 
-    def write(self, path: Path, data: bytes | ContentWriter, *, through: Path | None = None) -> None:
+    def write(self, path: Path, data: bytes | ContentWriter, *, temp_path: Path | None = None) -> None:
         """Put a file in place at once: it is written beside its place, flushed to disk and renamed.
 
         Args:
             through: the path that is written first; by default it has a random name.
         """
-        beside = through or path.with_name(f".{secrets.token_hex(16)}.partial")
+        write_path = temp_path or path.with_name(f".{secrets.token_hex(16)}.partial")
         with translate_disk_errors(f"Cannot write {path}"):
             self._create_folder(path.parent)
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-            handle = os.open(beside, flags, self._modes.file)
+            handle = os.open(write_path, flags, self._modes.file)
             try:
                 with os.fdopen(handle, "wb") as file:
                     if isinstance(data, bytes):
@@ -214,22 +219,22 @@ class AssetFolder:
                     file.flush()
                     os.fsync(file.fileno())
                 if self.group:
-                    set_mode(beside, GROUP.file)
-                copy_permissions(beside, path, self._minimum_mode)
-                replace_file(beside, path)
+                    set_mode(write_path, GROUP_MODES.file)
+                copy_permissions(write_path, path, self._minimum_mode)
+                replace_file(write_path, path)
             except BaseException:
-                beside.unlink(missing_ok=True)
+                write_path.unlink(missing_ok=True)
                 raise
             flush_folder(path.parent)
 
     def stage_without_lock(self, path: Path, data: bytes | Path) -> Path:
         """Stage the bytes of a file, or link another file. `finish` puts them in place once their sidecar is staged."""
-        beside = _generate_staged_path(path)
+        staged_path = _generate_staged_path(path)
         if isinstance(data, bytes):
-            self.write(beside, data)
+            self.write(staged_path, data)
         else:
-            self._link_or_copy(data, beside)
-        return beside
+            self._link_or_copy(data, staged_path)
+        return staged_path
 
     def _create_folder(self, folder: Path) -> None:
         if folder.is_dir():
@@ -239,7 +244,7 @@ class AssetFolder:
         folder.mkdir(self._modes.folder, parents=True, exist_ok=True)
         if self.group:
             # The umask may have taken the group's rights.
-            set_mode(folder, stat.S_IMODE(folder.stat().st_mode) | GROUP.folder)
+            set_mode(folder, stat.S_IMODE(folder.stat().st_mode) | GROUP_MODES.folder)
 
     def _link_or_copy(self, source: Path, target: Path) -> None:
         """Link a file to a second path. It is copied if the file system has no links, or no more of them."""
@@ -255,19 +260,19 @@ class AssetFolder:
 
     def stage(self, path: Path, data: bytes | ContentWriter, salt: bytes = b"") -> tuple[Path, WriterLock]:
         """Stage the bytes of a file until the node has recorded them. A lock shows that their writer still runs."""
-        beside = _generate_staged_path(path)
+        staged_path = _generate_staged_path(path)
         with translate_disk_errors(f"Cannot write {path}"):
-            self._create_folder(beside.parent)
-            lock = WriterLock(get_lock_path(beside))
+            self._create_folder(staged_path.parent)
+            lock = WriterLock(get_lock_path(staged_path))
         try:
             if salt:
-                self.write(get_salt_path(beside), salt, through=get_partial_path(beside))
-            self.write(beside, data, through=get_partial_path(beside))
+                self.write(get_salt_path(staged_path), salt, temp_path=get_partial_path(staged_path))
+            self.write(staged_path, data, temp_path=get_partial_path(staged_path))
         except BaseException:
-            get_salt_path(beside).unlink(missing_ok=True)
+            get_salt_path(staged_path).unlink(missing_ok=True)
             lock.release()
             raise
-        return beside, lock
+        return staged_path, lock
 
     def commit_pending(self, path: Path) -> bool:
         """Put recorded versions in place: pairs of staged bytes and sidecar, the oldest first.
@@ -280,16 +285,16 @@ class AssetFolder:
         with _lock_parent_folder(path):
             return self._commit_pending_locked(path)
 
-    def commit_version(self, path: Path, beside: Path, sidecar: bytes) -> bool:
+    def commit_version(self, path: Path, staged_path: Path, sidecar: bytes) -> bool:
         """Put staged bytes in place, with the sidecar that proves their lineage.
 
         If a later version is already in place, this version joins the versions that are kept. Another process may have
         done all of this already. Returns whether the version, or a later one, is there.
         """
         with _lock_parent_folder(path):
-            if not beside.exists():
+            if not staged_path.exists():
                 return self._has_version(path, sidecar)
-            self.write(get_sidecar_path(beside), sidecar)
+            self.write(get_sidecar_path(staged_path), sidecar)
             self._commit_pending_locked(path)
             if not self.versions:
                 self._delete_oldest_versions(path, is_writer=True)
@@ -314,36 +319,40 @@ class AssetFolder:
         if not list_earlier_versions(path):
             return False
         with _lock_parent_folder(path):
-            known = sorted(list_earlier_versions(path), reverse=True)
+            earlier_versions = sorted(list_earlier_versions(path), reverse=True)
             # Several versions can have the same bytes: prefer one that was not rolled back.
-            for version in sorted(known, key=is_rolled_back):
+            for version in sorted(earlier_versions, key=is_rolled_back):
                 file, sidecar = _read_or_none(version), _read_sidecar_or_none(version)
                 if file is None or sidecar is None or file.digest != digest:
                     continue
                 self._archive_current_version(path)
                 for other in list_earlier_versions(path):
                     if other.name > version.name:
-                        _get_rollback_marker_path(other).touch(PRIVATE.file)
+                        _get_rollback_marker_path(other).touch(PRIVATE_MODES.file)
                 _get_rollback_marker_path(version).unlink(missing_ok=True)
                 # Use the same steps as for a new version, so that the next process can finish them after a crash.
-                beside = self.stage_without_lock(path, file.version_source)
-                self.write(get_sidecar_path(beside), sidecar)
-                self._move_into_place(path, beside)
+                staged_path = self.stage_without_lock(path, file.version_source)
+                self.write(get_sidecar_path(staged_path), sidecar)
+                self._move_into_place(path, staged_path)
                 self._delete_oldest_versions(path)
                 return True
         return False
 
     def retain_for_approval(self, path: Path, digest: str) -> None:
-        """Keep the version of a file with a digest (hex) in `results_folder`, if the version is still there."""
-        kept = get_results_folder(path) / digest
+        """Keep the version of a file with a digest (hex) in `get_results_folder`, if the version is still there."""
+        result_path = get_results_folder(path) / digest
         with _lock_parent_folder(path):
-            newest, there = open_if_sealed(path), open_if_sealed(kept)
-            if newest and newest.digest == digest and (there is None or there.heading != newest.heading):
-                kept.unlink(missing_ok=True)
-            if not kept.exists() and (version := find_version_by_digest(path, digest)) is not None:
-                self.save_salt(kept, version.salt, like=version.path)
-                self._link_or_copy(version.path, kept)
-                flush_folder(kept.parent)
+            newest, existing = open_if_sealed(path), open_if_sealed(result_path)
+            if (
+                newest
+                and newest.digest == digest
+                and (existing is None or existing.heading != newest.heading)
+            ):
+                result_path.unlink(missing_ok=True)
+            if not result_path.exists() and (version := find_version_by_digest(path, digest)) is not None:
+                self.save_salt(result_path, version.salt, like=version.path)
+                self._link_or_copy(version.path, result_path)
+                flush_folder(result_path.parent)
 
     def save_salt(self, path: Path, salt: bytes, *, like: Path | None = None) -> None:
         """Put the salt of a version beside its file, or remove it from there if `salt` is empty.
@@ -368,36 +377,36 @@ class AssetFolder:
     def _commit_pending_locked(self, path: Path) -> bool:
         moved = False
         pairs = [
-            file.with_name(file.name.removesuffix(SIDECAR_ENDING))
+            file.with_name(file.name.removesuffix(SIDECAR_SUFFIX))
             for file in list_staged_files(path, sidecars=True)
         ]
         # First finish interrupted moves: the new bytes are in place, but with the sidecar of the version before.
-        for beside in sorted(pairs, key=Path.exists):
-            if beside.exists():
-                staged = _read_generation(beside)
+        for staged_path in sorted(pairs, key=Path.exists):
+            if staged_path.exists():
+                staged = _read_generation(staged_path)
                 current = _read_generation(path)
                 if staged is not None and current is not None and current.is_later_than(staged):
-                    self._archive_superseded_version(path, beside, staged.number)
+                    self._archive_superseded_version(path, staged_path, staged.number)
                     continue
                 if staged is None or current != staged:
                     # Otherwise the same version is in place, and somebody may have changed its bytes since.
                     self._archive_current_version(path)
-            self._move_into_place(path, beside)
+            self._move_into_place(path, staged_path)
             moved = True
         self._delete_oldest_versions(path)
         return moved
 
-    def _move_into_place(self, path: Path, beside: Path) -> None:
-        pair = ((beside, path), (get_sidecar_path(beside), get_sidecar_path(path)))
+    def _move_into_place(self, path: Path, staged_path: Path) -> None:
+        pair = ((staged_path, path), (get_sidecar_path(staged_path), get_sidecar_path(path)))
         if not path.exists():
             # Only the sidecar was written with the rights of a new file.
-            inherit_folder_group(get_sidecar_path(beside), path.parent)
-            copy_permissions(beside, get_sidecar_path(beside))
+            inherit_folder_group(get_sidecar_path(staged_path), path.parent)
+            copy_permissions(staged_path, get_sidecar_path(staged_path))
         for source, target in pair:
             copy_permissions(source, path, self._minimum_mode)
             with contextlib.suppress(FileNotFoundError):
                 replace_file(source, target)
-        delete_staged(beside)
+        delete_staged(staged_path)
         flush_folder(path.parent)
 
     def _has_version(self, path: Path, sidecar: bytes) -> bool:
@@ -413,27 +422,31 @@ class AssetFolder:
         if not (self.versions and path.is_file() and sidecar.is_file()):
             # No versions are kept, or the file has no sidecar and so is not a version.
             return
-        known = list_earlier_versions(path)
-        standing = [version for version in known if not is_rolled_back(version)]
-        if any(_has_same_sidecar(path, version) for version in (*known[-1:], *standing[-1:])):
+        earlier_versions = list_earlier_versions(path)
+        valid_versions = [version for version in earlier_versions if not is_rolled_back(version)]
+        if any(
+            _has_same_sidecar(path, version) for version in (*earlier_versions[-1:], *valid_versions[-1:])
+        ):
             # It is kept already: it was put back, or a process ended between keeping it and replacing it.
             return
-        last = int(known[-1].name.rpartition(".")[2], 16) if known else 0
-        kept = self._prepare_archive_path(path, compute_next_version_number(last, _read_generation(path)))
+        last = int(earlier_versions[-1].name.rpartition(".")[2], 16) if earlier_versions else 0
+        archive_path = self._prepare_archive_path(
+            path, compute_next_version_number(last, _read_generation(path))
+        )
         # In this order, so that every kept file has its sidecar.
-        self._link_or_copy(sidecar, get_sidecar_path(kept))
-        self._link_or_copy(path, kept)
+        self._link_or_copy(sidecar, get_sidecar_path(archive_path))
+        self._link_or_copy(path, archive_path)
 
-    def _archive_superseded_version(self, path: Path, beside: Path, number: int) -> None:
+    def _archive_superseded_version(self, path: Path, staged_path: Path, number: int) -> None:
         """Keep a version that arrives when a later version is already in place."""
-        kept = self._prepare_archive_path(path, number)
-        if self.versions and not kept.exists():
-            replace_file(get_sidecar_path(beside), get_sidecar_path(kept))
-            replace_file(beside, kept)
+        archive_path = self._prepare_archive_path(path, number)
+        if self.versions and not archive_path.exists():
+            replace_file(get_sidecar_path(staged_path), get_sidecar_path(archive_path))
+            replace_file(staged_path, archive_path)
         else:
-            get_sidecar_path(beside).unlink(missing_ok=True)
-            beside.unlink(missing_ok=True)
-        get_salt_path(beside).unlink(missing_ok=True)
+            get_sidecar_path(staged_path).unlink(missing_ok=True)
+            staged_path.unlink(missing_ok=True)
+        get_salt_path(staged_path).unlink(missing_ok=True)
 
     def _prepare_archive_path(self, path: Path, number: int) -> Path:
         folder = path.parent / VERSIONS_FOLDER
@@ -447,16 +460,18 @@ class AssetFolder:
         """
         if not self.versions and not is_writer:
             return
-        known = list_earlier_versions(path)
+        earlier_versions = list_earlier_versions(path)
         for rolled_back in (False, True):
-            some = [version for version in known if is_rolled_back(version) is rolled_back]
-            for old in some[: max(0, len(some) - self.versions)]:
+            matching_versions = [
+                version for version in earlier_versions if is_rolled_back(version) is rolled_back
+            ]
+            for old in matching_versions[: max(0, len(matching_versions) - self.versions)]:
                 for file in (old, get_sidecar_path(old), _get_rollback_marker_path(old)):
                     file.unlink(missing_ok=True)
 
 
 def get_sidecar_path(path: Path) -> Path:
-    return path.with_name(path.name + SIDECAR_ENDING)
+    return path.with_name(path.name + SIDECAR_SUFFIX)
 
 
 def require_no_alias(path: Path, asset: str, partition: str) -> None:
@@ -468,29 +483,29 @@ def require_no_alias(path: Path, asset: str, partition: str) -> None:
     if stored is None:
         return
     other = describe_asset_partition(AssetName.from_id(stored.asset).unescaped_path, stored.partition)
-    if are_aliases(other, own := describe_asset_partition(asset, partition)):
+    if are_aliases(other, description := describe_asset_partition(asset, partition)):
         raise FileError(
-            f"Writing {own} would overwrite {other} at {path}, because this file system ignores case or"
+            f"Writing {description} would overwrite {other} at {path}, because this file system ignores case or"
             " Unicode normalization. Rename one of them, or use a case-sensitive file system. If the old"
             f" data is obsolete, delete that file and {get_sidecar_path(path).name}."
         )
 
 
-def iter_files(root: Path, left_out: Collection[str] = ()) -> Iterator[Path]:
+def iter_files(root: Path, excluded_folders: Collection[str] = ()) -> Iterator[Path]:
     """The files below a folder, but not in folders with some names. Raises: FileError: a folder cannot be listed."""
 
     def raise_listing_error(exc: OSError) -> None:
         raise FileError(f"Cannot list {exc.filename}: {exc.strerror}") from exc
 
     for folder, folders, names in os.walk(root, onerror=raise_listing_error):
-        folders[:] = sorted(name for name in folders if name not in left_out)
+        folders[:] = sorted(name for name in folders if name not in excluded_folders)
         yield from (Path(folder, name) for name in sorted(names))
 
 
-def iter_files_with_sidecars(root: Path, left_out: Collection[str] = ()) -> Iterator[Path]:
-    """The paths below a folder that have a sidecar, as `files_below` finds them."""
-    sidecars = (file for file in iter_files(root, left_out) if file.name.endswith(SIDECAR_ENDING))
-    return (file.with_name(file.name.removesuffix(SIDECAR_ENDING)) for file in sidecars)
+def iter_files_with_sidecars(root: Path, excluded_folders: Collection[str] = ()) -> Iterator[Path]:
+    """The paths below a folder that have a sidecar, as `iter_files` finds them."""
+    sidecars = (file for file in iter_files(root, excluded_folders) if file.name.endswith(SIDECAR_SUFFIX))
+    return (file.with_name(file.name.removesuffix(SIDECAR_SUFFIX)) for file in sidecars)
 
 
 def list_staged_files(path: Path, *, sidecars: bool = False) -> list[Path]:
@@ -499,40 +514,44 @@ def list_staged_files(path: Path, *, sidecars: bool = False) -> list[Path]:
     Raises:
         FileError: the folder cannot be read.
     """
-    return _list_staged_by_suffix(path, SIDECAR_ENDING if sidecars else "")
+    return _list_staged_by_suffix(path, SIDECAR_SUFFIX if sidecars else "")
 
 
 def _generate_staged_path(path: Path) -> Path:
-    return path.parent / NEXT_FOLDER / f"{get_short_name(path)}.{secrets.token_hex(NUMBER_DIGITS // 2)}"
+    return path.parent / STAGING_FOLDER / f"{get_short_name(path)}.{secrets.token_hex(NUMBER_DIGITS // 2)}"
 
 
 def _delete_abandoned_files(path: Path) -> None:
     """Delete what writers left that ended before their bytes were complete, or after the bytes were in place."""
-    for lock in _list_staged_by_suffix(path, LOCK_ENDING):
-        beside = lock.with_name(lock.name.removesuffix(LOCK_ENDING))
+    for lock in _list_staged_by_suffix(path, LOCK_SUFFIX):
+        staged_path = lock.with_name(lock.name.removesuffix(LOCK_SUFFIX))
         with contextlib.suppress(OSError):
-            if not beside.exists() and has_writer_exited(beside, time.time(), lock):
-                delete_staged(beside)
+            if not staged_path.exists() and has_writer_exited(staged_path, time.time(), lock):
+                delete_staged(staged_path)
 
 
-def has_writer_exited(beside: Path, now: float, dated: Path | None = None) -> bool:
+def has_writer_exited(staged_path: Path, now: float, age_reference: Path | None = None) -> bool:
     """Whether the writer of a staged file has ended.
 
-    If its lock does not tell, it has once `dated`, by default the staged file, is older than `LEFT_OVER_S`.
+    If its lock does not tell, it has once `dated`, by default the staged file, is older than `ABANDONED_AFTER_S`.
     """
-    left = is_lock_abandoned(get_lock_path(beside))
+    has_exited = is_lock_abandoned(get_lock_path(staged_path))
     with contextlib.suppress(OSError):
-        return (dated or beside).stat().st_mtime < now - LEFT_OVER_S if left is None else left
+        return (
+            (age_reference or staged_path).stat().st_mtime < now - ABANDONED_AFTER_S
+            if has_exited is None
+            else has_exited
+        )
     return False
 
 
-def _list_staged_by_suffix(path: Path, ending: str) -> list[Path]:
-    dated: list[tuple[int, Path]] = []
+def _list_staged_by_suffix(path: Path, suffix: str) -> list[Path]:
+    files_by_mtime: list[tuple[int, Path]] = []
     with translate_disk_errors(f"Cannot read {path.parent}"):
-        for file in list_numbered_files(path, NEXT_FOLDER, ending):
+        for file in list_numbered_files(path, STAGING_FOLDER, suffix):
             with contextlib.suppress(FileNotFoundError):
-                dated.append((file.lstat().st_mtime_ns, file))
-    return [beside for _, beside in sorted(dated)]
+                files_by_mtime.append((file.lstat().st_mtime_ns, file))
+    return [staged_path for _, staged_path in sorted(files_by_mtime)]
 
 
 @contextlib.contextmanager
@@ -547,17 +566,17 @@ def is_rolled_back(version: Path) -> bool:
 
 
 def _get_rollback_marker_path(version: Path) -> Path:
-    return version.with_name(version.name + _ROLLED_BACK_ENDING)
+    return version.with_name(version.name + _ROLLED_BACK_SUFFIX)
 
 
 def _read_generation(path: Path) -> Generation | None:
     return parse_generation(_read_sidecar_or_none(path) or b"")
 
 
-def _has_same_sidecar(path: Path, kept: Path) -> bool:
+def _has_same_sidecar(path: Path, archive_path: Path) -> bool:
     """Whether both files have a sidecar, and it is the same."""
     sidecar = _read_sidecar_or_none(path)
-    return sidecar is not None and sidecar == _read_sidecar_or_none(kept)
+    return sidecar is not None and sidecar == _read_sidecar_or_none(archive_path)
 
 
 def _read_or_none(path: Path) -> VersionFile | None:
@@ -585,8 +604,8 @@ def _read_sidecar_or_none(path: Path) -> bytes | None:
 def _has_same_bytes(path: Path, file: VersionFile) -> bool:
     if isinstance(file, InMemoryFile) and open_if_sealed(path) is None:
         return has_exact_content(path, file.data)
-    there = _read_or_none(path)
-    return there is not None and there.digest == file.digest
+    existing = _read_or_none(path)
+    return existing is not None and existing.digest == file.digest
 
 
 def list_earlier_versions(path: Path) -> list[Path]:
@@ -618,10 +637,10 @@ def has_exact_content(path: Path, data: bytes) -> bool:
             if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
                 return False
             at = 0
-            while part := file.read(_PART_BYTES):
-                if not data.startswith(part, at):
+            while chunk := file.read(_CHUNK_BYTES):
+                if not data.startswith(chunk, at):
                     return False
-                at += len(part)
+                at += len(chunk)
             return at == len(data)
     except FileNotFoundError:
         return False
@@ -642,12 +661,12 @@ def read_file(path: Path, bytes_max: int = FILE_BYTES_MAX) -> InMemoryFile | Non
     except (FileNotFoundError, NotADirectoryError):
         return None
     except OSError as exc:
-        why = (
+        reason = (
             "it is a symbolic link, and Comity does not follow links"
             if exc.errno == errno.ELOOP
             else exc.strerror
         )
-        raise FileError(f"Cannot read {path}: {why}") from exc
+        raise FileError(f"Cannot read {path}: {reason}") from exc
     with translate_disk_errors(f"Cannot read {path}"), os.fdopen(handle, "rb") as file:
         status = os.fstat(file.fileno())
         if not stat.S_ISREG(status.st_mode):
@@ -694,7 +713,7 @@ def read_materialization_record(path: Path) -> MaterializationRecord | None:
 
 
 def read_own_version(path: Path) -> VersionFile | None:
-    """As `read_whole`, for the organization's own folder: a large file is hashed, and stays on disk."""
+    """As `read_version_into_memory`, for the organization's own folder: a large file is hashed, and stays on disk."""
     if (sealed := open_if_sealed(path)) is not None:
         return sealed
     # If a large file cannot be read, `read_file` says why.

@@ -16,12 +16,12 @@ from comity.protocol.errors import ConfigError
 
 NUMBER_DIGITS: Final = 16
 """Hexadecimal digits that tell apart the staged files and earlier versions of one file."""
-_BEGINNING_BYTES_MAX: Final = 231
+_PREFIX_BYTES_MAX: Final = 231
 """Longest name to which a number and `.comity` can be added. File systems allow 255 bytes."""
 PARTITION_PREFIX: Final = "partition="
-_PART: Final = 200
+_SEGMENT_CHARS: Final = 200
 """Characters of a long partition key in each part of its path."""
-_GOES_ON: Final = "="
+_CONTINUATION_MARKER: Final = "="
 
 
 def validate_key_segment(part: str) -> str:
@@ -36,7 +36,7 @@ def validate_key_segment(part: str) -> str:
     return part
 
 
-def encode_partition_path(partition: str, longest: int, *, escape_case: bool = False) -> list[str]:
+def encode_partition_path(partition: str, max_length: int, *, escape_case: bool = False) -> list[str]:
     """The name of a partition's file, without its ending. Special characters are written as %XX.
 
     If the name is too long, folders have its first parts. They end with a character that no file's name has there.
@@ -50,10 +50,13 @@ def encode_partition_path(partition: str, longest: int, *, escape_case: bool = F
             else urllib.parse.quote(char, safe="")
             for position, char in enumerate(partition)
         )
-    if len(PARTITION_PREFIX) + len(name) <= longest:
+    if len(PARTITION_PREFIX) + len(name) <= max_length:
         return [f"{PARTITION_PREFIX}{name}"]
-    *folders, last = (name[at : at + _PART] for at in range(0, len(name), _PART))
-    return [*(f"{PARTITION_PREFIX}{folder}{_GOES_ON}" for folder in folders), f"{PARTITION_PREFIX}{last}"]
+    *folders, last = (name[at : at + _SEGMENT_CHARS] for at in range(0, len(name), _SEGMENT_CHARS))
+    return [
+        *(f"{PARTITION_PREFIX}{folder}{_CONTINUATION_MARKER}" for folder in folders),
+        f"{PARTITION_PREFIX}{last}",
+    ]
 
 
 def is_case_sensitive_name(partition: str) -> bool:
@@ -63,8 +66,8 @@ def is_case_sensitive_name(partition: str) -> bool:
 
 def has_exact_name(path: Path, folder: Path) -> bool:
     """Check whether an existing file below a folder is stored with exactly this spelling."""
-    below = takewhile(lambda part: part != folder, (path, *path.parents))
-    return all(part.name in os.listdir(part.parent) for part in below)  # noqa: PTH208  # much faster than `iterdir`
+    components = takewhile(lambda part: part != folder, (path, *path.parents))
+    return all(part.name in os.listdir(part.parent) for part in components)  # noqa: PTH208  # much faster than `iterdir`
 
 
 def are_aliases(first: str, second: str) -> bool:
@@ -73,31 +76,37 @@ def are_aliases(first: str, second: str) -> bool:
     return first != second and len(folded) == 1
 
 
-def parse_asset_file_path(below: PurePath, endings: Iterable[str]) -> tuple[tuple[str, ...], str] | None:
+def parse_asset_file_path(
+    relative_path: PurePath, suffixes: Iterable[str]
+) -> tuple[tuple[str, ...], str] | None:
     """The asset's path and the partition of a file below a root; None for any other file."""
-    ending = next((ending for ending in endings if below.name.endswith(f".{ending}")), None)
-    if ending is None:
+    suffix = next((suffix for suffix in suffixes if relative_path.name.endswith(f".{suffix}")), None)
+    if suffix is None:
         return None
-    parts = (*below.parts[:-1], below.name.removesuffix(f".{ending}"))
+    parts = (*relative_path.parts[:-1], relative_path.name.removesuffix(f".{suffix}"))
     asset = tuple(takewhile(lambda part: not part.startswith(PARTITION_PREFIX), parts))
-    partition = (part.removeprefix(PARTITION_PREFIX).removesuffix(_GOES_ON) for part in parts[len(asset) :])
+    partition = (
+        part.removeprefix(PARTITION_PREFIX).removesuffix(_CONTINUATION_MARKER) for part in parts[len(asset) :]
+    )
     return asset, urllib.parse.unquote("".join(partition))
 
 
 def get_short_name(path: Path) -> str:
     """The beginning of the names of files that are named after another one: its own name, or a digest of a long one."""
     name = os.fsencode(path.name)
-    return path.name if len(name) <= _BEGINNING_BYTES_MAX else hashlib.sha256(name).hexdigest()
+    return path.name if len(name) <= _PREFIX_BYTES_MAX else hashlib.sha256(name).hexdigest()
 
 
-def list_numbered_files(path: Path, folder: str, ending: str = "") -> list[Path]:
+def list_numbered_files(path: Path, folder: str, suffix: str = "") -> list[Path]:
     """The files in a folder beside a file that have its name, a number and an ending; sorted by name.
 
     Raises:
         OSError: the folder cannot be read.
     """
-    wanted = re.compile(rf"{re.escape(get_short_name(path))}\.[0-9a-f]{{{NUMBER_DIGITS}}}{re.escape(ending)}")
+    pattern = re.compile(
+        rf"{re.escape(get_short_name(path))}\.[0-9a-f]{{{NUMBER_DIGITS}}}{re.escape(suffix)}"
+    )
     try:
-        return sorted(file for file in (path.parent / folder).iterdir() if wanted.fullmatch(file.name))
+        return sorted(file for file in (path.parent / folder).iterdir() if pattern.fullmatch(file.name))
     except (FileNotFoundError, NotADirectoryError):
         return []

@@ -13,14 +13,14 @@ import time
 from pathlib import Path
 from typing import Final, NamedTuple
 
-NOT_SUPPORTED: Final = frozenset(
+UNSUPPORTED_ERRNOS: Final = frozenset(
     {errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOTSUP, errno.EINVAL, errno.EBADF, errno.EPERM}
 )
 """Errors of file systems that lack an operation: network drives, mounted buckets, and other file systems of FUSE."""
-_IN_USE: Final = frozenset({errno.EBUSY, errno.ETXTBSY})
+_IN_USE_ERRNOS: Final = frozenset({errno.EBUSY, errno.ETXTBSY})
 _IN_USE_MAX_S: Final = 10.0
 """How long to wait for the readers of a file, on a network drive that replaces no open file."""
-_PAUSE_S: Final = 0.05
+_RETRY_INTERVAL_S: Final = 0.05
 
 
 class PermissionModes(NamedTuple):
@@ -30,13 +30,13 @@ class PermissionModes(NamedTuple):
     folder: int
 
 
-PRIVATE: Final = PermissionModes(0o600, 0o700)
+PRIVATE_MODES: Final = PermissionModes(0o600, 0o700)
 """Only the owner reads: a table may hold what a permit withholds from everybody else."""
-GROUP: Final = PermissionModes(0o640, 0o750)
-SHARED: Final = PermissionModes(0o644, 0o755)
+GROUP_MODES: Final = PermissionModes(0o640, 0o750)
+SHARED_MODES: Final = PermissionModes(0o644, 0o755)
 """For the exchange with partners."""
 
-_ACCESS_LISTS: Final = ("system.posix_acl_access", "system.nfs4_acl")
+_ACL_ATTRIBUTES: Final = ("system.posix_acl_access", "system.nfs4_acl")
 
 
 def replace_file(source: Path, target: Path) -> None:
@@ -50,17 +50,17 @@ def replace_file(source: Path, target: Path) -> None:
         try:
             source.replace(target)
         except OSError as exc:
-            if exc.errno not in _IN_USE:
+            if exc.errno not in _IN_USE_ERRNOS:
                 raise
             if time.monotonic() > deadline:
-                why = (
+                message = (
                     f"{exc.strerror}. The file is open in another process or is mounted individually. If it"
                     " is mounted, mount its parent directory instead."
                 )
-                raise OSError(exc.errno, why) from exc
+                raise OSError(exc.errno, message) from exc
         else:
             return
-        time.sleep(_PAUSE_S)
+        time.sleep(_RETRY_INTERVAL_S)
 
 
 def flush_folder(folder: Path) -> None:
@@ -69,7 +69,7 @@ def flush_folder(folder: Path) -> None:
     try:
         os.fsync(handle)
     except OSError as exc:
-        if exc.errno not in NOT_SUPPORTED:
+        if exc.errno not in UNSUPPORTED_ERRNOS:
             raise
     finally:
         os.close(handle)
@@ -84,7 +84,7 @@ def set_mode(path: Path, mode: int) -> None:
     try:
         path.chmod(mode)
     except OSError as exc:
-        if exc.errno not in NOT_SUPPORTED or path.stat().st_uid != os.geteuid():
+        if exc.errno not in UNSUPPORTED_ERRNOS or path.stat().st_uid != os.geteuid():
             raise
 
 
@@ -97,23 +97,23 @@ def copy_permissions(file: Path, like: Path, least: int = 0) -> None:
         least: rights that the file gets in any case.
     """
     with contextlib.suppress(OSError):
-        wanted, folder = like.lstat(), like.parent.stat()
-        if not stat.S_ISREG(wanted.st_mode):
+        source_status, folder = like.lstat(), like.parent.stat()
+        if not stat.S_ISREG(source_status.st_mode):
             return
-        if folder.st_mode & stat.S_ISVTX and wanted.st_uid not in (folder.st_uid, os.geteuid()):
+        if folder.st_mode & stat.S_ISVTX and source_status.st_uid not in (folder.st_uid, os.geteuid()):
             # In a folder such as /tmp, anybody can lay a file there to read what replaces it.
             return
         # Only root can give a file to another owner.
-        for owner in (wanted.st_uid, -1):
+        for owner in (source_status.st_uid, -1):
             with contextlib.suppress(OSError):
-                os.chown(file, owner, wanted.st_gid)
+                os.chown(file, owner, source_status.st_gid)
                 break
-        has_group = file.stat().st_gid == wanted.st_gid
+        has_group = file.stat().st_gid == source_status.st_gid
         if has_group and hasattr(os, "getxattr"):
-            for name in _ACCESS_LISTS:
+            for name in _ACL_ATTRIBUTES:
                 with contextlib.suppress(OSError):
                     os.setxattr(file, name, os.getxattr(like, name))
-        mode = stat.S_IMODE(wanted.st_mode)
+        mode = stat.S_IMODE(source_status.st_mode)
         set_mode(file, (mode if has_group else mode & ~stat.S_IRWXG) | least)
 
 
@@ -127,6 +127,6 @@ def inherit_folder_group(file: Path, folder: Path) -> None:
 
 def create_private_folder(folder: Path) -> None:
     """Make a folder that no other user can enter, whatever is written into it."""
-    folder.parent.mkdir(PRIVATE.folder, parents=True, exist_ok=True)
-    folder.mkdir(PRIVATE.folder, exist_ok=True)
-    set_mode(folder, PRIVATE.folder)
+    folder.parent.mkdir(PRIVATE_MODES.folder, parents=True, exist_ok=True)
+    folder.mkdir(PRIVATE_MODES.folder, exist_ok=True)
+    set_mode(folder, PRIVATE_MODES.folder)

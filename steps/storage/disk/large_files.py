@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import BinaryIO, Final, Self, TypeAlias, TypeVar
 
 from comity.protocol.exchange.sealing import compute_salted_digest
-from comity.steps.tables.open_file import PART_BYTES, OpenFile
+from comity.steps.tables.open_file import READ_CHUNK_BYTES, OpenFile
 
 FILE_BYTES_MAX: Final = 4 * 1_073_741_824
 """Largest file that is held in memory, so that exactly the hashed bytes are parsed."""
 LARGE_FILE_BYTES: Final = 16 * 1_048_576
 """Size from which on a file stays on disk while it is used. The table in it takes several times its bytes."""
-_WAITING_MAX: Final = 8
+_PENDING_WRITES_MAX: Final = 8
 """Most writes that wait to be hashed."""
 
 ContentWriter: TypeAlias = Callable[[BinaryIO], None]
@@ -53,7 +53,7 @@ class InMemoryFile:
 
 @dataclass(frozen=True, slots=True)
 class LargeFile:
-    """As `ReadFile`. The file stays open, so a version that replaces it makes no difference."""
+    """As `InMemoryFile`. The file stays open, so a version that replaces it makes no difference."""
 
     path: Path
     opened: OpenFile
@@ -78,10 +78,10 @@ class LargeFile:
     def is_unchanged(self) -> bool:
         """Whether the file is still at its path, and nobody has changed it since it was opened."""
         try:
-            there = self.path.stat(follow_symlinks=False)
+            status = self.path.stat(follow_symlinks=False)
         except OSError:
             return False
-        return os.path.samestat(there, os.fstat(self.opened.handle)) and self.opened.is_unchanged
+        return os.path.samestat(status, os.fstat(self.opened.handle)) and self.opened.is_unchanged
 
     @property
     def data(self) -> bytes:
@@ -115,8 +115,8 @@ def create_copy_writer(source: OpenFile) -> ContentWriter:
 
     def write_copy(file: BinaryIO) -> None:
         view = source.open_view()
-        while part := view.read(PART_BYTES):
-            file.write(part)
+        while chunk := view.read(READ_CHUNK_BYTES):
+            file.write(chunk)
 
     return write_copy
 
@@ -128,7 +128,7 @@ class HashingWriter:
         self._file = file
         self._hash = hashlib.sha256()
         self._thread = ThreadPoolExecutor(max_workers=1)
-        self._waiting: deque[Future[None]] = deque()
+        self._pending: deque[Future[None]] = deque()
         self._size = 0
         self.closed = False
 
@@ -144,9 +144,9 @@ class HashingWriter:
         return self._hash.hexdigest()
 
     def write(self, data: bytes) -> int:
-        self._waiting.append(self._thread.submit(self._hash.update, data))
-        if len(self._waiting) > _WAITING_MAX:
-            self._waiting.popleft().result()
+        self._pending.append(self._thread.submit(self._hash.update, data))
+        if len(self._pending) > _PENDING_WRITES_MAX:
+            self._pending.popleft().result()
         self._size += len(data)
         return self._file.write(data)
 

@@ -14,12 +14,12 @@ from urllib.parse import unquote
 
 from comity.protocol.errors import ConfigError
 
-_ELSEWHERE: Final = re.compile(
+_NON_LOCAL_PREFIX: Final = re.compile(
     r"(:memory:|(?:md|motherduck|ducklake):|[a-z][a-z0-9+.-]+:(?=/))", re.IGNORECASE
 )
 """How addresses begin. `pathlib` makes `s3:/lake` of `s3://lake`."""
-_FILE: Final = re.compile(r"file:(?://(?:localhost)?)?(/(?!/).*)", re.IGNORECASE)
-_WINDOWS: Final = re.compile(r"([a-z]):[\\/]|\\\\", re.IGNORECASE)
+_FILE_URL: Final = re.compile(r"file:(?://(?:localhost)?)?(/(?!/).*)", re.IGNORECASE)
+_WINDOWS_PATH: Final = re.compile(r"([a-z]):[\\/]|\\\\", re.IGNORECASE)
 
 
 def parse_local_path(setting: str, value: Path | str) -> str:
@@ -28,32 +28,32 @@ def parse_local_path(setting: str, value: Path | str) -> str:
     Raises:
         ConfigError: the setting names no place on this machine.
     """
-    named, value = str(value), str(value).strip()
+    original, value = str(value), str(value).strip()
     if value.lower().startswith("file:"):
-        path = _FILE.fullmatch(value)
+        path = _FILE_URL.fullmatch(value)
         if path is None:
             raise ConfigError(
                 f"{setting} is not a valid local path. A file:// URL must contain an absolute path, such as"
                 " file:///data."
             )
         return unquote(path[1])
-    if windows := _WINDOWS.match(value):
+    if windows := _WINDOWS_PATH.match(value):
         drive = (windows[1] or "c").lower()
         raise ConfigError(
             f"{setting} is a Windows path, which would be treated as a relative directory name on this"
             f" machine. Use a path that is valid here. In WSL, drive {drive.upper()}: is mounted at"
             f" /mnt/{drive}."
         )
-    if elsewhere := _ELSEWHERE.match(value):
+    if non_local := _NON_LOCAL_PREFIX.match(value):
         # The rest of an address may hold a password.
         raise ConfigError(
-            f"{setting} starts with {elsewhere[1]} and is not a local path. Object stores, remote databases,"
+            f"{setting} starts with {non_local[1]} and is not a local path. Object stores, remote databases,"
             " and in-memory databases are not supported here. Specify a path on a local or mounted file"
             " system."
         )
     if value.partition("/")[0] == "~":
         return os.path.expanduser(value)  # noqa: PTH111  # pathlib raises if the user has no home
-    return named
+    return original
 
 
 def validate_local_path_setting(value: Any, info: Any) -> Any:
@@ -77,15 +77,15 @@ def require_writable_path(path: Path) -> None:
     from comity.node.os_utils.local_files import is_special_file
     from comity.steps.storage.disk.asset_folder import get_sidecar_path
 
-    for place in (path, get_sidecar_path(path)):
-        if os.path.isdir(place) and not os.path.islink(place):  # noqa: PTH112, PTH114  # raise nothing
+    for target in (path, get_sidecar_path(path)):
+        if os.path.isdir(target) and not os.path.islink(target):  # noqa: PTH112, PTH114  # raise nothing
             raise ConfigError(
-                f"Cannot write the file {place}, because a directory with that name exists. Move or rename"
+                f"Cannot write the file {target}, because a directory with that name exists. Move or rename"
                 " the directory."
             )
-        if is_special_file(place):
+        if is_special_file(target):
             raise ConfigError(
-                f"{place} is a device or pipe, and writing to it would replace it with a regular file."
+                f"{target} is a device or pipe, and writing to it would replace it with a regular file."
                 " Specify a different path."
             )
     folder = next(parent for parent in path.absolute().parents if os.path.isdir(parent))  # noqa: PTH112  # raises nothing

@@ -2,7 +2,7 @@
 
 The system releases a lock when its process ends, however it ends.
 
-`folder_lock` locks a folder: only the process that holds the lock may move versions in the folder.
+`lock_folder` locks a folder: only the process that holds the lock may move versions in the folder.
 
 `WriterLock` shows whether the process that writes something still runs:
 
@@ -24,23 +24,23 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import Final
 
-from comity.steps.storage.disk.file_system import PRIVATE
+from comity.steps.storage.disk.file_system import PRIVATE_MODES
 
-ALONE_MAX_S: Final = 600.0
+LOCK_WAIT_MAX_S: Final = 600.0
 """How long to wait for another process. It renames files, or copies one version if the file system has no links."""
-_PAUSE_S: Final = 0.002
-_PAUSE_MAX_S: Final = 0.1
+_RETRY_DELAY_S: Final = 0.002
+_RETRY_DELAY_MAX_S: Final = 0.1
 """Pauses between tries, doubled each time: renaming takes a few milliseconds."""
-_NO_LOCKS: Final = frozenset(
+_LOCKING_UNSUPPORTED_ERRNOS: Final = frozenset(
     {errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOTSUP, errno.EINVAL, errno.EBADF}
 )
 """Errors of file systems whose folders cannot be locked, such as some network drives."""
-LOCK_ENDING: Final = ".lock"
+LOCK_SUFFIX: Final = ".lock"
 _NAME_BYTES_MAX: Final = 256
 
 
 @contextlib.contextmanager
-def lock_folder(folder: Path, wait_max_s: float = ALONE_MAX_S) -> Generator[None]:
+def lock_folder(folder: Path, wait_max_s: float = LOCK_WAIT_MAX_S) -> Generator[None]:
     """Lock a folder against all other processes and threads that use this lock, until the context ends.
 
     If the file system has no locks, the context begins at once.
@@ -60,7 +60,7 @@ def lock_folder(folder: Path, wait_max_s: float = ALONE_MAX_S) -> Generator[None
 
 
 def _acquire_lock(handle: int, wait_max_s: float) -> None:
-    deadline, pause = time.monotonic() + wait_max_s, _PAUSE_S
+    deadline, pause = time.monotonic() + wait_max_s, _RETRY_DELAY_S
     while True:
         try:
             fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -71,13 +71,13 @@ def _acquire_lock(handle: int, wait_max_s: float) -> None:
                     f"another process has held the directory lock for more than {wait_max_s:g} s",
                 ) from None
         except OSError as exc:
-            if exc.errno in _NO_LOCKS:
+            if exc.errno in _LOCKING_UNSUPPORTED_ERRNOS:
                 return
             raise
         else:
             return
         time.sleep(pause)
-        pause = min(2 * pause, _PAUSE_MAX_S)
+        pause = min(2 * pause, _RETRY_DELAY_MAX_S)
 
 
 class WriterLock:
@@ -91,7 +91,9 @@ class WriterLock:
         self._handle = -1
         self._path = path
         while self._handle < 0:
-            handle = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, PRIVATE.file)
+            handle = os.open(
+                self._path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, PRIVATE_MODES.file
+            )
             try:
                 fcntl.flock(handle, fcntl.LOCK_EX)
             except OSError:
@@ -151,7 +153,7 @@ def delete_staged(staged: Path) -> None:
 
 
 def get_lock_path(staged: Path) -> Path:
-    return staged.with_name(staged.name + LOCK_ENDING)
+    return staged.with_name(staged.name + LOCK_SUFFIX)
 
 
 def get_salt_path(path: Path) -> Path:

@@ -13,9 +13,9 @@ from comity.node.client.key_transport import import_crypto_module
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.sealing import (
     CONTENT_SALT_BYTES,
-    ENDING,
-    HEADING_BYTES_MAX,
     MAGIC,
+    SEALED_FOOTER,
+    SEALED_HEADER_BYTES_MAX,
     SealedFileHeader,
     parse_sealed_header,
 )
@@ -31,7 +31,7 @@ from comity.steps.storage.disk.large_files import (
 from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.open_file import OpenFile
 
-PART_BYTES: Final = 262_144
+CHUNK_BYTES: Final = 262_144
 """Bytes that are encrypted or decrypted at once. They stay in the processor's cache."""
 
 
@@ -68,38 +68,40 @@ class SealedFile:
             ConfigError: as `ciphers`.
         """
         require_sealable_size(self.path, self.size)
-        heading, end = self.heading.to_bytes(), _get_size(self.source) - ENDING.size
-        parts = (
-            _read_range(self.source, at, min(PART_BYTES, end - at))
-            for at in range(len(heading), end, PART_BYTES)
+        heading, end = self.heading.to_bytes(), _get_size(self.source) - SEALED_FOOTER.size
+        chunks = (
+            _read_range(self.source, at, min(CHUNK_BYTES, end - at))
+            for at in range(len(heading), end, CHUNK_BYTES)
         )
-        plain = decrypt_chunks(self.path, parts, key, heading, self.size)
-        if (plain.digest, plain.size) != (self.digest, self.size):
+        plaintext = decrypt_chunks(self.path, chunks, key, heading, self.size)
+        if (plaintext.digest, plaintext.size) != (self.digest, self.size):
             raise _build_corruption_error(self.path)
-        return plain
+        return plaintext
 
 
-def decrypt_chunks(path: Path, parts: Iterable[bytes], key: bytes, context: bytes, size: int) -> InMemoryFile:
-    """The plaintext of a ciphertext, once its last chunk is verified. Raises as `SealedFile.opened`.
+def decrypt_chunks(
+    path: Path, chunks: Iterable[bytes], key: bytes, context: bytes, size: int
+) -> InMemoryFile:
+    """The plaintext of a ciphertext, once its last chunk is verified. Raises as `SealedFile.decrypt`.
 
     The bytes after the first `size` are the salt of its digest.
     """
     from cryptography.exceptions import InvalidTag
 
-    plain, salt = io.BytesIO(), bytearray()
+    plaintext, salt = io.BytesIO(), bytearray()
 
     def append_plaintext(data: bytes) -> None:
-        room = size - hashing.tell()
-        hashing.write(data[:room])
-        salt.extend(data[room:])
+        remaining = size - hashing.tell()
+        hashing.write(data[:remaining])
+        salt.extend(data[remaining:])
         if len(salt) > CONTENT_SALT_BYTES:
             raise _build_corruption_error(path)
 
     try:
         decryptor = import_crypto_module().Cobblestone256Decryptor(key, context)
-        with HashingWriter(plain) as hashing:
-            for part in parts:
-                append_plaintext(decryptor.update(part))
+        with HashingWriter(plaintext) as hashing:
+            for chunk in chunks:
+                append_plaintext(decryptor.update(chunk))
             append_plaintext(decryptor.finalize())
     except (InvalidTag, ValueError):
         raise _build_corruption_error(path) from None
@@ -107,7 +109,7 @@ def decrypt_chunks(path: Path, parts: Iterable[bytes], key: bytes, context: byte
         raise FileError(f"Cannot read {path}: {exc.strerror or exc}") from exc
     if len(salt) not in (0, CONTENT_SALT_BYTES):
         raise _build_corruption_error(path)
-    return apply_salt(InMemoryFile(path, plain.getvalue(), hashing.digest), bytes(salt))
+    return apply_salt(InMemoryFile(path, plaintext.getvalue(), hashing.digest), bytes(salt))
 
 
 VersionFile: TypeAlias = InMemoryFile | LargeFile | SealedFile
@@ -149,21 +151,21 @@ def parse_sealed_file(path: Path, source: OpenFile | bytes) -> SealedFile | None
         FileError: it is cut or changed.
         OSError: it cannot be read.
     """
-    first, length = _read_range(source, 0, HEADING_BYTES_MAX), _get_size(source)
+    first, length = _read_range(source, 0, SEALED_HEADER_BYTES_MAX), _get_size(source)
     if not first.startswith(MAGIC):
         return None
     try:
         heading = parse_sealed_header(first)
     except DecodeError:
         raise _build_corruption_error(path) from None
-    digest, size = ENDING.unpack(_read_range(source, length - ENDING.size, ENDING.size))
+    digest, size = SEALED_FOOTER.unpack(_read_range(source, length - SEALED_FOOTER.size, SEALED_FOOTER.size))
     if size > length:
         raise _build_corruption_error(path)
     return SealedFile(path, source, heading, digest.hex(), size)
 
 
 def open_if_sealed(path: Path) -> SealedFile | None:
-    """Open a file if it is sealed. Raises: FileError: as `sealed_in`."""
+    """Open a file if it is sealed. Raises: FileError: as `parse_sealed_file`."""
     # If it cannot be read, the reader of plain files says why.
     with contextlib.suppress(OSError):
         return parse_sealed_file(path, OpenFile(path))
@@ -176,16 +178,16 @@ def create_sealing_writer(
     """Writes a plaintext with its digest (hex), and the salt of that digest, as a sealed file."""
 
     def write_sealed(file: BinaryIO) -> None:
-        encryptor, whole = (
+        encryptor, view = (
             import_crypto_module().Cobblestone256Encryptor(key, heading.to_bytes()),
             memoryview(data),
         )
         file.write(heading.to_bytes())
         file.writelines(
-            encryptor.update(whole[at : at + PART_BYTES]) for at in range(0, len(whole), PART_BYTES)
+            encryptor.update(view[at : at + CHUNK_BYTES]) for at in range(0, len(view), CHUNK_BYTES)
         )
         file.write(encryptor.update(salt) + encryptor.finalize())
-        file.write(ENDING.pack(bytes.fromhex(digest), len(data)))
+        file.write(SEALED_FOOTER.pack(bytes.fromhex(digest), len(data)))
 
     return write_sealed
 

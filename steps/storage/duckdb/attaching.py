@@ -16,22 +16,22 @@ from typing import Any, Final
 
 from comity.steps.tables.duckdb_types import quote_identifier, quote_literal
 
-IDLE_MAX: Final = 4
+IDLE_ENGINES_MAX: Final = 4
 """Most idle engines. Each takes some megabytes, and a step seldom uses more than two databases."""
-_OLDEST: Final = (1, 4, 1)
+_MIN_ATTACH_VERSION: Final = (1, 4, 1)
 """An older DuckDB attaches a file that another engine of this process has open, and the two would damage it."""
-_WITH_ASYNC_THREADS: Final = (2,)
+_ASYNC_THREADS_VERSION: Final = (2,)
 _ENGINE_CATALOG: Final = "memory"
 
-_idle: Final[dict[Path, Any]] = {}
+_idle_engines: Final[dict[Path, Any]] = {}
 """An engine can reach the files of one database only."""
-_inherited: Final[list[Any]] = []
+_inherited_engines: Final[list[Any]] = []
 """The engines of the parent process. A forked process neither uses nor ends them."""
 
 
 def _reset_engines_after_fork() -> None:
-    _inherited.extend(_idle.values())
-    _idle.clear()
+    _inherited_engines.extend(_idle_engines.values())
+    _idle_engines.clear()
 
 
 os.register_at_fork(after_in_child=_reset_engines_after_fork)
@@ -59,9 +59,9 @@ class _AttachedConnection:
         if not self.reusable:
             self._engine.close()
             return
-        if len(_idle) >= IDLE_MAX:
-            _idle.clear()
-        _idle[self._path] = self._engine
+        if len(_idle_engines) >= IDLE_ENGINES_MAX:
+            _idle_engines.clear()
+        _idle_engines[self._path] = self._engine
 
 
 def use_all_cores(connection: Any) -> None:
@@ -81,19 +81,24 @@ def connect(duckdb: Any, path: Path, catalog: str, settings: Mapping[str, str], 
         duckdb.Error: it cannot be opened.
     """
     version = tuple(map(int, re.findall(r"\d+", duckdb.__version__)))
-    if version < _OLDEST or catalog.casefold() in (_ENGINE_CATALOG, ""):
+    if version < _MIN_ATTACH_VERSION or catalog.casefold() in (_ENGINE_CATALOG, ""):
         config = {**settings, "enable_external_access": "false"}
         return duckdb.connect(str(path), read_only=not writes, config=config)
     name = quote_identifier(catalog)
     attach = f"ATTACH {quote_literal(path)} AS {name} (TYPE duckdb{'' if writes else ', READ_ONLY'})"
-    engine = _idle.pop(path, None)
+    engine = _idle_engines.pop(path, None)
     if engine is not None:
         # A new engine says what is wrong, or follows a link that has changed.
         with contextlib.suppress(duckdb.Error):
             return _AttachedConnection(engine.execute(attach), path, name)
         engine.close()
-    alone = {"threads": "1", **({"async_threads": "0"} if version >= _WITH_ASYNC_THREADS else {})}
-    engine = duckdb.connect(":memory:", config={**settings, **alone, "temp_directory": f"{path}.tmp"})
+    single_thread_settings = {
+        "threads": "1",
+        **({"async_threads": "0"} if version >= _ASYNC_THREADS_VERSION else {}),
+    }
+    engine = duckdb.connect(
+        ":memory:", config={**settings, **single_thread_settings, "temp_directory": f"{path}.tmp"}
+    )
     try:
         # DuckDB keeps the files of an attached database within reach, whatever its version calls its logs.
         return _AttachedConnection(

@@ -21,7 +21,13 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.disk.file_system import GROUP, PRIVATE, PermissionModes, copy_permissions, set_mode
+from comity.steps.storage.disk.file_system import (
+    GROUP_MODES,
+    PRIVATE_MODES,
+    PermissionModes,
+    copy_permissions,
+    set_mode,
+)
 from comity.steps.storage.duckdb.attaching import connect
 from comity.steps.storage.interfaces import FileError, translate_disk_errors
 
@@ -30,13 +36,13 @@ Connection: TypeAlias = Any
 
 BUSY_MAX_S: Final = 60.0
 """How long to wait for a database that another process has open. Writing a large version takes seconds."""
-BUSY_MOST_S: Final = 3_600.0
+BUSY_LIMIT_S: Final = 3_600.0
 """Longest wait that can be configured: as long as a step may wait for its decision."""
 _PAUSE_S: Final = 0.01
 _PAUSE_MAX_S: Final = 0.5
 """Pauses between tries, doubled each time: a free file is taken soon, and a busy file costs little."""
-_OWN_CATALOGS: Final = frozenset({"main", "system", "temp"})
-_LOG_ENDING: Final = ".wal"
+_RESERVED_CATALOGS: Final = frozenset({"main", "system", "temp"})
+_WAL_SUFFIX: Final = ".wal"
 """Ending of the write-ahead log: the file next to a database that DuckDB writes first."""
 
 _SETTINGS: Final = {
@@ -48,15 +54,15 @@ _SETTINGS: Final = {
     # A new database can be opened by other programs with an older DuckDB, down to the oldest that Comity works with.
     "storage_compatibility_version": "v1.3.0",
 }
-_SHOWN: Final = ("IOException", "ConnectionException", "CatalogException", "PermissionException")
+_SAFE_ERROR_TYPES: Final = ("IOException", "ConnectionException", "CatalogException", "PermissionException")
 """Errors whose text names files and tables. The text of other errors may hold values, and is not repeated."""
 _DISK_FULL: Final = os.strerror(errno.ENOSPC)
-_TAKEN: Final = re.compile(r"Could not set lock on file")
-_OPEN_HERE: Final = "Unique file handle conflict"
-_HOLDER: Final = re.compile(r"PID (\d+)")
+_LOCKED_PATTERN: Final = re.compile(r"Could not set lock on file")
+_ALREADY_OPEN_MESSAGE: Final = "Unique file handle conflict"
+_LOCK_HOLDER_PATTERN: Final = re.compile(r"PID (\d+)")
 
-_turns_guard: Final = threading.Lock()
-_turns: Final[dict[Path, threading.Lock]] = {}
+_database_locks_guard: Final = threading.Lock()
+_database_locks: Final[dict[Path, threading.Lock]] = {}
 """One lock for each database, because this process can open a database in only one way at a time."""
 
 
@@ -94,7 +100,7 @@ def open_duckdb(
     deadline = time.monotonic() + busy_max_s
     path = path.absolute()
     with _acquire_database_lock(path, busy_max_s), translate_duckdb_errors(path):
-        modes = GROUP if group else PRIVATE
+        modes = GROUP_MODES if group else PRIVATE_MODES
         connection = _connect_when_free(duckdb, path, deadline, busy_max_s, modes, writes=writes)
         try:
             yield connection
@@ -119,13 +125,13 @@ def get_catalog_name(path: Path) -> str:
     If DuckDB itself uses this name, it appends `_db`.
     """
     name = next((part for part in path.name.split(".") if part), "")
-    return f"{name}_db" if name.casefold() in _OWN_CATALOGS else name
+    return f"{name}_db" if name.casefold() in _RESERVED_CATALOGS else name
 
 
 def fetch_all_rows(connection: Connection, sql: str, *parameters: object) -> list[tuple[Any, ...]]:
     """Return all rows of a query. An unfinished result would block the connection."""
-    answer: list[tuple[Any, ...]] = connection.execute(sql, list(parameters)).fetchall()
-    return answer
+    rows: list[tuple[Any, ...]] = connection.execute(sql, list(parameters)).fetchall()
+    return rows
 
 
 @contextlib.contextmanager
@@ -149,18 +155,18 @@ def _connect_when_free(
             return _connect(duckdb, path, modes, writes=writes)
         except duckdb.Error as exc:
             text = str(exc)
-            if isinstance(exc, duckdb.ConnectionException) or _OPEN_HERE in text:
+            if isinstance(exc, duckdb.ConnectionException) or _ALREADY_OPEN_MESSAGE in text:
                 raise DatabaseBusyError(
                     f"{path} is already open through another connection in this process, so the IO manager"
                     " cannot open it. Close that connection before the step returns."
                 ) from None
-            if not _TAKEN.search(text):
+            if not _LOCKED_PATTERN.search(text):
                 raise
             if time.monotonic() + pause > deadline:
-                holder = _HOLDER.search(text)
-                whose = f" (PID {holder[1]})" if holder else ""
+                holder = _LOCK_HOLDER_PATTERN.search(text)
+                pid_suffix = f" (PID {holder[1]})" if holder else ""
                 raise DatabaseBusyError(
-                    f"{path} has been locked by another process{whose} for more than {busy_max_s:g} s, and"
+                    f"{path} has been locked by another process{pid_suffix} for more than {busy_max_s:g} s, and"
                     " DuckDB allows only one process to write at a time. Close the database in that"
                     " process, or increase the IO manager's `busy_max_s`."
                 ) from None
@@ -173,40 +179,40 @@ def _connect(duckdb: Any, path: Path, modes: PermissionModes, *, writes: bool) -
     if is_new:
         with translate_disk_errors(f"Cannot create {path}"):
             path.parent.mkdir(modes.folder, parents=True, exist_ok=True)
-    log = _get_wal_path(path)
+    wal_path = _get_wal_path(path)
     with translate_disk_errors(f"Cannot set the permissions of {path}"):
-        if log.exists():
+        if wal_path.exists():
             # A process left this log when it ended before DuckDB had moved all rows into the database.
-            copy_permissions(log, path)
+            copy_permissions(wal_path, path)
         connection = connect(duckdb, path, get_catalog_name(path), _SETTINGS, writes=writes)
         if writes:
             if is_new:
                 set_mode(path, modes.file)
-            elif modes is GROUP:
-                copy_permissions(path, path, least=GROUP.file)
+            elif modes is GROUP_MODES:
+                copy_permissions(path, path, least=GROUP_MODES.file)
             # DuckDB would create the log readable for everyone, and the log holds rows. DuckDB uses an existing file.
-            log.touch(PRIVATE.file)
-            copy_permissions(log, path)
+            wal_path.touch(PRIVATE_MODES.file)
+            copy_permissions(wal_path, path)
     return connection
 
 
 def _get_wal_path(path: Path) -> Path:
-    return path.with_name(path.name + _LOG_ENDING)
+    return path.with_name(path.name + _WAL_SUFFIX)
 
 
 def _remove_empty_wal(path: Path) -> None:
     """Delete an empty log while no other process can have the database open."""
-    log = _get_wal_path(path)
+    wal_path = _get_wal_path(path)
     with contextlib.suppress(OSError):
-        if log.stat().st_size == 0:
-            log.unlink()
+        if wal_path.stat().st_size == 0:
+            wal_path.unlink()
 
 
 @contextlib.contextmanager
 def _acquire_database_lock(path: Path, busy_max_s: float) -> Generator[None]:
-    with _turns_guard:
-        turn = _turns.setdefault(path, threading.Lock())
-    if not turn.acquire(timeout=busy_max_s):
+    with _database_locks_guard:
+        lock = _database_locks.setdefault(path, threading.Lock())
+    if not lock.acquire(timeout=busy_max_s):
         raise DatabaseBusyError(
             f"{path} has been in use by another thread for more than {busy_max_s:g} s. Increase the IO"
             " manager's `busy_max_s`."
@@ -214,7 +220,7 @@ def _acquire_database_lock(path: Path, busy_max_s: float) -> Generator[None]:
     try:
         yield
     finally:
-        turn.release()
+        lock.release()
 
 
 def _format_redacted_error(exc: Exception) -> str:
@@ -223,6 +229,6 @@ def _format_redacted_error(exc: Exception) -> str:
     if _DISK_FULL in str(exc):
         # DuckDB reports a full disk with several kinds of errors.
         return f"DuckDB error: {_DISK_FULL}"
-    if kind not in _SHOWN:
+    if kind not in _SAFE_ERROR_TYPES:
         return f"DuckDB error ({kind})"
     return f"DuckDB error: {str(exc).partition(chr(10))[0]}"

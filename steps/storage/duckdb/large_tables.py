@@ -16,7 +16,12 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 
 from comity.steps.storage.duckdb.attaching import use_all_cores
 from comity.steps.storage.duckdb.connection import Connection, fetch_all_rows
-from comity.steps.storage.duckdb.versions import LARGE, quote_version_table, save_original_types, write_rows
+from comity.steps.storage.duckdb.versions import (
+    LARGE_TABLE_PREFIX,
+    quote_version_table,
+    save_original_types,
+    write_rows,
+)
 from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.duckdb_types import open_relation_reader, quote_identifier
 from comity.steps.tables.open_file import OpenFile
@@ -27,10 +32,10 @@ if TYPE_CHECKING:
     from comity.steps.tables.digest import TableDigest
     from comity.steps.tables.parquet_batches import ParquetTable
 
-_READ_ROWS: Final = 16_384
-_MEMORY_MB: Final = 192
-_COLUMN_MB: Final = 4
-_ROWS_TOGETHER: Final = 8 * 122_880
+_READ_BATCH_ROWS: Final = 16_384
+_BASE_MEMORY_MB: Final = 192
+_MEMORY_PER_COLUMN_MB: Final = 4
+_BUFFERED_ROWS: Final = 8 * 122_880
 """The memory that DuckDB may use for a large table: so much, more for each column, and so many rows. DuckDB writes
 rows in groups of 122,880, and fails without memory for some groups."""
 
@@ -63,7 +68,7 @@ class StoredTable:
     def _open_reader(self, columns: str, more: str = "") -> Any:
         relation = self.connection.sql(f"SELECT {columns} FROM {self.source} {more}")  # noqa: S608  # quoted names
         _limit_memory(self.connection, len(relation.columns))
-        return open_relation_reader(relation, _READ_ROWS)
+        return open_relation_reader(relation, _READ_BATCH_ROWS)
 
 
 def write_large_table(connection: Connection, table: BatchedTable) -> tuple[str, TableDigest]:
@@ -76,7 +81,7 @@ def write_large_table(connection: Connection, table: BatchedTable) -> tuple[str,
     from comity.steps.tables.digest import LargeTableHasher, cast_to_canonical_types
     from comity.steps.tables.original_types import ColumnTypeCollector
 
-    failed: list[BaseException] = []
+    errors: list[BaseException] = []
     types = ColumnTypeCollector(table.schema)
     schema = cast_to_canonical_types(table.schema.empty_table()).schema
 
@@ -86,7 +91,7 @@ def write_large_table(connection: Connection, table: BatchedTable) -> tuple[str,
                 yield from group.to_batches()
         except BaseException as exc:
             # DuckDB reads the batches, and replaces the error by its own.
-            failed.append(exc)
+            errors.append(exc)
             raise
 
     with LargeTableHasher(table.schema) as digest:
@@ -95,10 +100,10 @@ def write_large_table(connection: Connection, table: BatchedTable) -> tuple[str,
         _limit_memory(connection, len(schema), first.nbytes // max(1, first.num_rows))
         try:
             reader = pa.RecordBatchReader.from_batches(schema, iter_record_batches(chain([first], groups)))
-            name = write_rows(connection, reader, LARGE)
+            name = write_rows(connection, reader, LARGE_TABLE_PREFIX)
         except Exception:
-            if failed:
-                raise failed[0] from None
+            if errors:
+                raise errors[0] from None
             raise
         save_original_types(connection, name, types.serialize())
         return name, digest.compute_digest()
@@ -158,6 +163,6 @@ def read_large_table(
 
 def _limit_memory(connection: Connection, columns: int, row_bytes: int = 0) -> None:
     """Bound the memory of DuckDB, which otherwise keeps all that it has read or written."""
-    megabytes = _MEMORY_MB + _COLUMN_MB * columns + _ROWS_TOGETHER * row_bytes // 1_000_000
+    megabytes = _BASE_MEMORY_MB + _MEMORY_PER_COLUMN_MB * columns + _BUFFERED_ROWS * row_bytes // 1_000_000
     use_all_cores(connection)
     connection.execute(f"SET memory_limit = '{megabytes}MB'")

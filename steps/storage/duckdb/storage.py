@@ -21,7 +21,7 @@ from comity.steps.enforcement.nested_fields import require_no_unrestrictable_col
 from comity.steps.enforcement.obligations import is_withholding_data, with_obligations_satisfied
 from comity.steps.storage.dataset_names import build_table_dataset_name
 from comity.steps.storage.declared_columns import DeclaredColumns, validate_declared_columns
-from comity.steps.storage.disk.asset_folder import APART_FOLDER, LEFT_OVER_S, NEXT_MAX
+from comity.steps.storage.disk.asset_folder import ABANDONED_AFTER_S, ISOLATED_FOLDER, STAGED_VERSIONS_MAX
 from comity.steps.storage.duckdb import large_tables as duckdb_large
 from comity.steps.storage.duckdb import versions as duckdb_versions
 from comity.steps.storage.duckdb.connection import (
@@ -34,8 +34,8 @@ from comity.steps.storage.duckdb.connection import (
 )
 from comity.steps.storage.duckdb.large_tables import StoredTable
 from comity.steps.storage.duckdb.versions import (
+    COMITY_SCHEMA,
     DEFAULT_SCHEMA,
-    OWN_SCHEMA,
     PARTITION_COLUMN,
     VERSIONS_SCHEMA,
     VersionEntry,
@@ -46,8 +46,8 @@ from comity.steps.storage.duckdb.versions import (
 )
 from comity.steps.storage.generations import parse_generation
 from comity.steps.storage.interfaces import (
-    TOGETHER_BYTES,
-    TOGETHER_MAX,
+    BATCH_BYTES,
+    BATCH_VERSIONS_MAX,
     AssetPartition,
     FileError,
     FileMissingError,
@@ -70,7 +70,7 @@ if TYPE_CHECKING:
     from comity.steps.tables.digest import TableDigest
     from comity.steps.tables.parquet_batches import ParquetTable
 
-_LEFT_OVER_MS: Final = LEFT_OVER_S * 1_000
+_ABANDONED_AFTER_MS: Final = ABANDONED_AFTER_S * 1_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,13 +101,13 @@ class PreparedTable:
 
     table: Table | BatchedTable
     types: str = ""
-    beyond: UnwritableError | None = None
+    permit_violation: UnwritableError | None = None
     restricted: None = None
 
     @property
     def size(self) -> int:
         # Nothing joins a large table.
-        return int(getattr(self.table, "nbytes", TOGETHER_BYTES))
+        return int(getattr(self.table, "nbytes", BATCH_BYTES))
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +121,7 @@ class StagedTable:
     slot: AssetPartition
     name: str
     digest: TableDigest
-    beyond: UnwritableError | None = None
+    permit_violation: UnwritableError | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,9 +149,9 @@ class _Transaction:
     """A transaction, and the state that several changes within it share."""
 
     connection: Connection
-    placed: set[tuple[str, ...]] = field(default_factory=set[tuple[str, ...]])
+    checked_assets: set[tuple[str, ...]] = field(default_factory=set[tuple[str, ...]])
     """The assets whose names were checked."""
-    moved: dict[tuple[str, ...], AssetPartition] = field(
+    stale_views: dict[tuple[str, ...], AssetPartition] = field(
         default_factory=dict[tuple[str, ...], AssetPartition]
     )
     """One slot of each asset whose view has to be made again."""
@@ -161,8 +161,8 @@ class _Transaction:
 class _ReadAheadBuffer:
     """Slots that are about to be read, and versions that were read ahead. Each version is returned once."""
 
-    wanted: list[AssetPartition]
-    read: dict[AssetPartition, LoadedTable | None] = field(
+    pending: list[AssetPartition]
+    loaded: dict[AssetPartition, LoadedTable | None] = field(
         default_factory=dict[AssetPartition, "LoadedTable | None"]
     )
 
@@ -183,12 +183,12 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
     versions: int = 0
     busy_max_s: float = BUSY_MAX_S
     group: bool = False
-    change: _Transaction | None = field(default=None, repr=False, compare=False)
-    ahead: _ReadAheadBuffer | None = field(default=None, repr=False, compare=False)
+    active_transaction: _Transaction | None = field(default=None, repr=False, compare=False)
+    read_ahead: _ReadAheadBuffer | None = field(default=None, repr=False, compare=False)
 
-    def with_isolated_storage(self, way: str) -> DuckDBStorage:
-        path = self.path.parent / APART_FOLDER / way / self.path.name
-        return replace(self, path=path, versions=0, group=False, ahead=None)
+    def with_isolated_storage(self, folder: str) -> DuckDBStorage:
+        path = self.path.parent / ISOLATED_FOLDER / folder / self.path.name
+        return replace(self, path=path, versions=0, group=False, read_ahead=None)
 
     def get_dataset_name(self, slot: AssetPartition) -> DatasetLocation | None:
         view = get_asset_view(slot.path)
@@ -197,12 +197,12 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         )
 
     def with_expected_reads(self, slots: Sequence[AssetPartition]) -> DuckDBStorage:
-        return replace(self, ahead=_ReadAheadBuffer(list(slots)))
+        return replace(self, read_ahead=_ReadAheadBuffer(list(slots)))
 
     @contextmanager
     def open_batch(self) -> Generator[DuckDBStorage]:
-        with self._open_transaction() as change:
-            yield replace(self, change=change)
+        with self._open_transaction() as txn:
+            yield replace(self, active_transaction=txn)
 
     def require_valid_names(self, *slots: AssetPartition) -> None:
         for slot in slots:
@@ -216,7 +216,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             with self._open_connection(writes=False) as connection:
                 for slot in {slot.path: slot for slot in slots}.values():
                     duckdb_versions.require_view_name_available(
-                        connection, slot, _get_current_time_ms() - _LEFT_OVER_MS
+                        connection, slot, _get_current_time_ms() - _ABANDONED_AFTER_MS
                     )
 
     def filter_possibly_staged(self, slots: Sequence[AssetPartition]) -> list[AssetPartition]:
@@ -278,7 +278,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
                 require_within_permit(TableToCheck(schema.names, table.iter_batches, "written"), permitted)
             except UnwritableError as exc:
                 # Rows stay in a database file even after their table is dropped. So this table is never written.
-                return replace(self.prepare(cells), beyond=exc)
+                return replace(self.prepare(cells), permit_violation=exc)
             require_no_unrestrictable_columns(
                 iter_nested_columns(with_relation_type_markers(schema.empty_table(), relation).schema),
                 permitted,
@@ -297,17 +297,17 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
 
     def stage(self, slot: AssetPartition, prepared: PreparedTable) -> StagedTable:
         self._require_distinct_catalog_name(slot)
-        if prepared.beyond is not None:
-            return StagedTable(slot, "", _compute_digest(prepared.table), prepared.beyond)
+        if prepared.permit_violation is not None:
+            return StagedTable(slot, "", _compute_digest(prepared.table), prepared.permit_violation)
         now_ms = _get_current_time_ms()
-        with self._open_transaction() as change:
-            if slot.path not in change.placed:
+        with self._open_transaction() as txn:
+            if slot.path not in txn.checked_assets:
                 duckdb_versions.require_view_name_available(
-                    change.connection, slot, now_ms - _LEFT_OVER_MS, exist=True
+                    txn.connection, slot, now_ms - _ABANDONED_AFTER_MS, tables_exist=True
                 )
-                change.placed.add(slot.path)
-            name, digest = _write_table(change.connection, prepared)
-            duckdb_versions.add_staged_entry(change.connection, slot, name, digest.digest, now_ms)
+                txn.checked_assets.add(slot.path)
+            name, digest = _write_table(txn.connection, prepared)
+            duckdb_versions.add_staged_entry(txn.connection, slot, name, digest.digest, now_ms)
         return StagedTable(slot, name, digest)
 
     def verify(
@@ -315,8 +315,8 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
     ) -> MeasuredVersion:
         from comity.steps.tables.digest import TABLE_MEDIA_TYPE, compute_table_digest
 
-        if staged.beyond is not None:
-            raise staged.beyond
+        if staged.permit_violation is not None:
+            raise staged.permit_violation
         with self._open_connection(writes=False) as connection:
             if staged.digest.media_type != TABLE_MEDIA_TYPE:
                 # The next reader finds out whether somebody else has changed the table since it was written.
@@ -350,10 +350,10 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         return write
 
     def commit_version(self, slot: AssetPartition, staged: StagedTable, sidecar: bytes) -> None:
-        with self._open_transaction() as change:
-            is_there = self._commit_version(change, slot, staged.name, sidecar)
-            duckdb_versions.delete_entry(change.connection, staged.name)
-        if not is_there:
+        with self._open_transaction() as txn:
+            is_committed = self._commit_version(txn, slot, staged.name, sidecar)
+            duckdb_versions.delete_entry(txn.connection, staged.name)
+        if not is_committed:
             raise FileError(f"The staged data for {slot.describe()} is no longer in {self.path}.")
 
     def put_ungoverned(self, slot: AssetPartition, prepared: PreparedTable) -> None:
@@ -365,31 +365,33 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         self, slot: AssetPartition, staged: StoredVersion[LoadedTable], sidecar: bytes
     ) -> None:
         name = staged.content.version.name
-        with self._open_transaction() as change:
-            self._commit_version(change, slot, name, sidecar)
+        with self._open_transaction() as txn:
+            self._commit_version(txn, slot, name, sidecar)
             duckdb_versions.delete_abandoned_entries(
-                change.connection, slot, name, _get_current_time_ms() - _LEFT_OVER_MS
+                txn.connection, slot, name, _get_current_time_ms() - _ABANDONED_AFTER_MS
             )
 
-    def _commit_version(self, change: _Transaction, slot: AssetPartition, name: str, sidecar: bytes) -> bool:
+    def _commit_version(self, txn: _Transaction, slot: AssetPartition, name: str, sidecar: bytes) -> bool:
         """Put a version in place. Returns whether it is in place, now or before, or a later version has followed it."""
         new = parse_generation(sidecar)
-        versions = list_partition_versions(change.connection, slot, sidecars=False)
+        versions = list_partition_versions(txn.connection, slot, sidecars=False)
         last = max((entry.number for entry in versions), default=0)
         if [entry.number for entry in versions if entry.name == name] != [0] or (new and new.number <= last):
             # The version may be in place already, or a later one may be. The sidecars of the other versions tell.
-            versions = list_partition_versions(change.connection, slot)
+            versions = list_partition_versions(txn.connection, slot)
         if any(entry.number and (entry.name, entry.sidecar) == (name, sidecar) for entry in versions):
             return True
         staged = next((entry for entry in versions if entry.name == name and not entry.number), None)
         if staged is None:
-            placed = (parse_generation(entry.sidecar) for entry in versions if entry.number)
-            return new is not None and any(old and (old == new or old.is_later_than(new)) for old in placed)
+            committed = (parse_generation(entry.sidecar) for entry in versions if entry.number)
+            return new is not None and any(
+                old and (old == new or old.is_later_than(new)) for old in committed
+            )
         numbered, version = [entry for entry in versions if entry.number], replace(staged, sidecar=sidecar)
         duckdb_versions.commit_version(
-            change.connection, slot, numbered, version, self.versions, _get_current_time_ms()
+            txn.connection, slot, numbered, version, self.versions, _get_current_time_ms()
         )
-        change.moved[slot.path] = slot
+        txn.stale_views[slot.path] = slot
         return True
 
     def restore_version(self, slot: AssetPartition, digest: str) -> bool:
@@ -399,14 +401,14 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             versions = [
                 version for version in _list_versions_if_initialized(connection, slot) if version.number
             ]
-            later_first = versions[::-1]
+            newest_first = versions[::-1]
             # Several versions can have the same rows: prefer one that was not rolled back.
-            for version in sorted(later_first, key=lambda version: version.rolled_back):
+            for version in sorted(newest_first, key=lambda version: version.rolled_back):
                 if version.digest != digest or not version.sidecar:
                     continue
                 # A version whose table was dropped or changed since cannot be put back.
-                kept = self._try_read_version(connection, version)
-                if kept is None or kept.digest.digest != digest:
+                loaded = self._try_read_version(connection, version)
+                if loaded is None or loaded.digest.digest != digest:
                     continue
                 if version is not _find_current_version(versions):
                     with run_in_transaction(connection):
@@ -419,32 +421,34 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
 
     def _delete_abandoned(self, slot: AssetPartition, name: str) -> None:
         """Delete a staged version if it is older than any write lasts; without a name, all such of the slot."""
-        with self._open_transaction() as change:
+        with self._open_transaction() as txn:
             duckdb_versions.delete_abandoned_entries(
-                change.connection, slot, name, _get_current_time_ms() - _LEFT_OVER_MS
+                txn.connection, slot, name, _get_current_time_ms() - _ABANDONED_AFTER_MS
             )
 
     def discard(self, staged: StagedTable) -> None:
-        if staged.beyond is not None:
+        if staged.permit_violation is not None:
             return
-        with self._open_transaction() as change:
-            duckdb_versions.delete_entry(change.connection, staged.name)
+        with self._open_transaction() as txn:
+            duckdb_versions.delete_entry(txn.connection, staged.name)
 
     def release_staged(self, staged: StagedTable) -> None:
         """Do nothing: the database does not record whether the writer of a staged version still runs."""
 
-    def read_current(self, slot: AssetPartition, words: str) -> StoredVersion[LoadedTable]:
-        kept = self.load_current_table(slot)
-        if kept is None:
+    def read_current(self, slot: AssetPartition, description: str) -> StoredVersion[LoadedTable]:
+        loaded = self.load_current_table(slot)
+        if loaded is None:
             raise FileMissingError(
-                f"There is no version of {words} in {self.path} yet. Materialize it, or wait for its step to"
+                f"There is no version of {description} in {self.path} yet. Materialize it, or wait for its step to"
                 " finish."
             )
-        return self._to_stored_version(kept)
+        return self._to_stored_version(loaded)
 
-    def _to_stored_version(self, kept: LoadedTable) -> StoredVersion[LoadedTable]:
-        digest, where = kept.digest, f"{kept.version.name} in {self.path}"
-        return StoredVersion(kept, digest.digest, digest.size, where, kept.version.sidecar, digest.media_type)
+    def _to_stored_version(self, loaded: LoadedTable) -> StoredVersion[LoadedTable]:
+        digest, location = loaded.digest, f"{loaded.version.name} in {self.path}"
+        return StoredVersion(
+            loaded, digest.digest, digest.size, location, loaded.version.sidecar, digest.media_type
+        )
 
     def load_current_table(self, slot: AssetPartition) -> LoadedTable | None:
         """The current version of a slot, read once; None if there is none. The slots expected next are read with it.
@@ -453,47 +457,51 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             FileError: the database cannot be read.
             UnwritableError: its table has a column type that no version can have.
         """
-        if self.ahead is not None and slot in self.ahead.read:
-            return self.ahead.read.pop(slot)
+        if self.read_ahead is not None and slot in self.read_ahead.loaded:
+            return self.read_ahead.loaded.pop(slot)
         if not self.path.exists():
             return None
         with self._open_connection(writes=False) as connection:
-            kept = _read_current(connection, slot, self.path.parent)
-            if self.ahead is not None:
-                self._read_ahead(connection, self.ahead, slot)
-            return kept
+            loaded = _read_current(connection, slot, self.path.parent)
+            if self.read_ahead is not None:
+                self._read_ahead(connection, self.read_ahead, slot)
+            return loaded
 
-    def _read_ahead(self, connection: Connection, ahead: _ReadAheadBuffer, after: AssetPartition) -> None:
-        if after in ahead.wanted:
-            del ahead.wanted[: ahead.wanted.index(after) + 1]
+    def _read_ahead(self, connection: Connection, buffer: _ReadAheadBuffer, after: AssetPartition) -> None:
+        if after in buffer.pending:
+            del buffer.pending[: buffer.pending.index(after) + 1]
         size = 0
-        while ahead.wanted and len(ahead.read) < TOGETHER_MAX and size < TOGETHER_BYTES:
-            slot = ahead.wanted.pop(0)
+        while buffer.pending and len(buffer.loaded) < BATCH_VERSIONS_MAX and size < BATCH_BYTES:
+            slot = buffer.pending.pop(0)
             try:
                 with translate_duckdb_errors(self.path):
-                    kept = _read_current(connection, slot, self.path.parent)
+                    loaded = _read_current(connection, slot, self.path.parent)
             except (FileError, UnwritableError):
                 # The error is raised again when this slot itself is read.
                 return
-            ahead.read[slot] = kept
-            size += kept.digest.size if kept is not None else 0
+            buffer.loaded[slot] = loaded
+            size += loaded.digest.size if loaded is not None else 0
 
     def iter_staged_versions(self, slot: AssetPartition) -> Iterator[StoredVersion[LoadedTable]]:
         """Small versions are read together, because opening the database takes longer than reading them.
 
         Versions that are gone or cannot be read are skipped.
         """
-        left: list[VersionEntry] | None = None
-        while self.path.exists() and left != []:
+        remaining: list[VersionEntry] | None = None
+        while self.path.exists() and remaining != []:
             tables, size = list[LoadedTable](), 0
             with self._open_connection(writes=False) as connection:
                 staged = _filter_uncommitted(_list_versions_if_initialized(connection, slot))
-                left = staged[-NEXT_MAX:] if left is None else [entry for entry in left if entry in staged]
-                while left and size < TOGETHER_BYTES:
-                    kept = self._try_read_version(connection, left.pop(0))
-                    if kept is not None:
-                        tables.append(kept)
-                        size += kept.digest.size
+                remaining = (
+                    staged[-STAGED_VERSIONS_MAX:]
+                    if remaining is None
+                    else [entry for entry in remaining if entry in staged]
+                )
+                while remaining and size < BATCH_BYTES:
+                    loaded = self._try_read_version(connection, remaining.pop(0))
+                    if loaded is not None:
+                        tables.append(loaded)
+                        size += loaded.digest.size
             yield from map(self._to_stored_version, tables)
 
     def _try_read_version(self, connection: Connection, version: VersionEntry) -> LoadedTable | None:
@@ -506,7 +514,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
     def _require_distinct_catalog_name(self, slot: AssetPartition) -> None:
         """Refuse a database file with the name of the asset's schema, or of Comity's. DuckDB would confuse them."""
         schema, catalog = get_asset_view(slot.path).schema, get_catalog_name(self.path)
-        for name in (OWN_SCHEMA, VERSIONS_SCHEMA, schema):
+        for name in (COMITY_SCHEMA, VERSIONS_SCHEMA, schema):
             if name.casefold() == catalog.casefold():
                 raise ConfigError(
                     f"Cannot store {slot.name} in {self.path.name}. DuckDB names the database {catalog}"
@@ -514,21 +522,21 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
                 )
 
     def _open_connection(self, *, writes: bool) -> Any:
-        if self.change is not None:
-            return nullcontext(self.change.connection)
+        if self.active_transaction is not None:
+            return nullcontext(self.active_transaction.connection)
         return open_duckdb(self.path, writes=writes, busy_max_s=self.busy_max_s, group=self.group)
 
     @contextmanager
     def _open_transaction(self) -> Generator[_Transaction]:
         """Open a transaction for one change, or use the transaction of `together`."""
-        if self.change is not None:
-            yield self.change
+        if self.active_transaction is not None:
+            yield self.active_transaction
             return
         with self._open_connection(writes=True) as connection, run_in_transaction(connection):
             duckdb_versions.create_version_tables(connection)
-            change = _Transaction(connection)
-            yield change
-            for slot in change.moved.values():
+            txn = _Transaction(connection)
+            yield txn
+            for slot in txn.stale_views.values():
                 duckdb_versions.recreate_view(connection, slot)
 
 
@@ -549,8 +557,8 @@ def _write_table(connection: Connection, prepared: PreparedTable) -> tuple[str, 
 
     if isinstance(prepared.table, BatchedTable):
         return duckdb_large.write_large_table(connection, prepared.table)
-    with ThreadPoolExecutor(max_workers=1) as beside_the_disk:
-        hashing = beside_the_disk.submit(_compute_digest, prepared.table)
+    with ThreadPoolExecutor(max_workers=1) as executor:
+        hashing = executor.submit(_compute_digest, prepared.table)
         name = duckdb_versions.write_rows(connection, prepared.table)
         duckdb_versions.save_original_types(connection, name, prepared.types)
         return name, hashing.result()
@@ -584,8 +592,8 @@ def _find_current_version(versions: list[VersionEntry]) -> VersionEntry | None:
 
 def _filter_uncommitted(versions: list[VersionEntry]) -> list[VersionEntry]:
     """Those of all versions of a slot that are staged and not in place."""
-    placed = {version.name for version in versions if version.number}
-    return [version for version in versions if version.name not in placed]
+    committed = {version.name for version in versions if version.number}
+    return [version for version in versions if version.name not in committed]
 
 
 def _verify_and_measure(

@@ -8,11 +8,11 @@ from typing import Any, ClassVar
 
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.disk.local_paths import parse_local_path
-from comity.steps.storage.duckdb.connection import BUSY_MAX_S, BUSY_MOST_S
+from comity.steps.storage.duckdb.connection import BUSY_LIMIT_S, BUSY_MAX_S
 from comity.steps.storage.duckdb.storage import DuckDBStorage, LoadedTable, WrittenTable
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.interfaces import StoredVersion
-from comity.steps.storage.store import VERSIONS_KEPT, Store, validate_retained_versions
+from comity.steps.storage.store import DEFAULT_RETAINED_VERSIONS, Store, validate_retained_versions
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ class DuckDB(Store):
 
     database: Path | str
     _: KW_ONLY
-    versions: int = VERSIONS_KEPT
+    versions: int = DEFAULT_RETAINED_VERSIONS
     group_readable: bool = False
     busy_max_s: float = BUSY_MAX_S
 
@@ -42,9 +42,9 @@ class DuckDB(Store):
 
     def __post_init__(self) -> None:
         validate_retained_versions(self.versions)
-        if not 0 < self.busy_max_s <= BUSY_MOST_S:
+        if not 0 < self.busy_max_s <= BUSY_LIMIT_S:
             raise ConfigError(
-                f"busy_max_s must be greater than 0 and at most {BUSY_MOST_S:g}, got {self.busy_max_s:g}."
+                f"busy_max_s must be greater than 0 and at most {BUSY_LIMIT_S:g}, got {self.busy_max_s:g}."
             )
         # A step may change its working directory.
         object.__setattr__(self, "database", Path(parse_local_path("database", self.database)).absolute())

@@ -34,39 +34,39 @@ from comity.steps.storage.generations import compute_next_version_number, parse_
 from comity.steps.storage.interfaces import AssetPartition, FileError
 from comity.steps.tables.duckdb_types import quote_identifier, quote_literal
 
-OWN_SCHEMA: Final = "comity"
+COMITY_SCHEMA: Final = "comity"
 VERSIONS_SCHEMA: Final = "comity_versions"
 DEFAULT_SCHEMA: Final = "main"
 PARTITION_COLUMN: Final = "comity_partition"
 """The column with the partition's key, in the view of a partitioned asset."""
-FORM: Final = 1
+FORMAT_VERSION: Final = 1
 """The form of these tables. A program that knows only an older form does not touch the database."""
 
-PARTITIONS_SHOWN: Final = 1_000
+VIEW_PARTITIONS_MAX: Final = 1_000
 """Most partitions that the view of one asset shows. With more, every query would take seconds, so the view only says
 that there are too many."""
-SMALL: Final = "v_"
-LARGE: Final = "large_"
+SMALL_TABLE_PREFIX: Final = "v_"
+LARGE_TABLE_PREFIX: Final = "large_"
 """Beginnings of the names of versions' tables. They tell which digest a version has."""
-_GROUP_ROWS: Final = 122_880
+_ROW_GROUP_SIZE: Final = 122_880
 """DuckDB gives each core a group of so many rows."""
 _RANDOM_BYTES: Final = 8
-_RESERVED: Final = ("information_schema", "pg_catalog", "system", "temp")
+_RESERVED_SCHEMAS: Final = ("information_schema", "pg_catalog", "system", "temp")
 """Schemas of DuckDB's own."""
 
-_MADE: Final = f"""
-CREATE SCHEMA IF NOT EXISTS {OWN_SCHEMA};
+_CREATE_TABLES_SQL: Final = f"""
+CREATE SCHEMA IF NOT EXISTS {COMITY_SCHEMA};
 CREATE SCHEMA IF NOT EXISTS {VERSIONS_SCHEMA};
-CREATE TABLE IF NOT EXISTS {OWN_SCHEMA}.form (form INTEGER NOT NULL);
-CREATE TABLE IF NOT EXISTS {OWN_SCHEMA}.versions (
+CREATE TABLE IF NOT EXISTS {COMITY_SCHEMA}.form (form INTEGER NOT NULL);
+CREATE TABLE IF NOT EXISTS {COMITY_SCHEMA}.versions (
     name VARCHAR NOT NULL, asset VARCHAR NOT NULL, partition VARCHAR NOT NULL, digest VARCHAR NOT NULL,
     number BIGINT NOT NULL, rolled_back BOOLEAN NOT NULL, sidecar BLOB NOT NULL, staged_at BIGINT NOT NULL,
     promoted_at BIGINT NOT NULL
 );
 """
 _COLUMNS: Final = "name, asset, partition, digest, number, rolled_back"
-_SIDECAR: Final = f"CASE WHEN octet_length(sidecar) <= {SIDECAR_BYTES_MAX} THEN sidecar END"
-_NO_SIDECAR: Final = "''::BLOB"
+_SIDECAR_SQL: Final = f"CASE WHEN octet_length(sidecar) <= {SIDECAR_BYTES_MAX} THEN sidecar END"
+_EMPTY_SIDECAR_SQL: Final = "''::BLOB"
 _Row: TypeAlias = tuple[str, str, str, str, int, bool, bytes]
 
 
@@ -85,7 +85,7 @@ class VersionEntry:
     @property
     def is_large(self) -> bool:
         """Whether it was written in batches, and has the digest of a large table."""
-        return self.name.startswith(LARGE)
+        return self.name.startswith(LARGE_TABLE_PREFIX)
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +119,7 @@ def get_asset_view(path: Sequence[str]) -> AssetView:
             )
     schema = "/".join(path[:-1]) or DEFAULT_SCHEMA
     folded = schema.casefold()
-    if folded.startswith(OWN_SCHEMA) or folded in _RESERVED:
+    if folded.startswith(COMITY_SCHEMA) or folded in _RESERVED_SCHEMAS:
         raise ConfigError(
             f"Asset {'/'.join(path)} would be placed in the reserved schema {schema!r}. Use a different"
             " asset key."
@@ -150,25 +150,25 @@ def has_version_tables(connection: Connection) -> bool:
         connection,
         "SELECT count(*) FROM duckdb_tables() WHERE database_name = current_database()"
         " AND schema_name = ? AND table_name IN ('form', 'versions')",
-        OWN_SCHEMA,
+        COMITY_SCHEMA,
     )
     if count != [(2,)]:
         return False
-    form = fetch_all_rows(connection, f"SELECT max(form) FROM {OWN_SCHEMA}.form")  # noqa: S608  # our own name
-    if form != [(FORM,)]:
+    format_rows = fetch_all_rows(connection, f"SELECT max(form) FROM {COMITY_SCHEMA}.form")  # noqa: S608  # our own name
+    if format_rows != [(FORMAT_VERSION,)]:
         raise FileError(
-            f"The database uses format version {form[0][0]}, but this version of Comity supports only format"
-            f" version {FORM}. Upgrade Comity."
+            f"The database uses format version {format_rows[0][0]}, but this version of Comity supports only format"
+            f" version {FORMAT_VERSION}. Upgrade Comity."
         )
     return True
 
 
 def create_version_tables(connection: Connection) -> None:
-    """Make the tables for versions if they do not exist. Raises as `are_here`."""
+    """Make the tables for versions if they do not exist. Raises as `has_version_tables`."""
     if has_version_tables(connection):
         return
-    connection.execute(_MADE)
-    connection.execute(f"INSERT INTO {OWN_SCHEMA}.form VALUES (?)", [FORM])  # noqa: S608  # our own name
+    connection.execute(_CREATE_TABLES_SQL)
+    connection.execute(f"INSERT INTO {COMITY_SCHEMA}.form VALUES (?)", [FORMAT_VERSION])  # noqa: S608  # our own name
 
 
 def list_partition_versions(
@@ -176,7 +176,7 @@ def list_partition_versions(
 ) -> list[VersionEntry]:
     """All versions of a slot: first the staged versions, the oldest first, then the others by number.
 
-    The tables for versions have to exist (`are_here`, `make`).
+    The tables for versions have to exist (`has_version_tables`, `make`).
 
     Args:
         sidecars: whether the sidecars are read. DuckDB then reads the sidecars of all other slots, too.
@@ -186,7 +186,7 @@ def list_partition_versions(
     """
     rows = fetch_all_rows(
         connection,
-        f"SELECT {_COLUMNS}, {_SIDECAR if sidecars else _NO_SIDECAR} FROM {OWN_SCHEMA}.versions"  # noqa: S608  # our own names
+        f"SELECT {_COLUMNS}, {_SIDECAR_SQL if sidecars else _EMPTY_SIDECAR_SQL} FROM {COMITY_SCHEMA}.versions"  # noqa: S608  # our own names
         " WHERE asset = ? AND partition = ? ORDER BY number, staged_at, name",
         slot.name,
         slot.partition,
@@ -195,14 +195,14 @@ def list_partition_versions(
         return [VersionEntry(*row) for row in msgspec.convert(rows, list[_Row])]
     except msgspec.ValidationError as exc:
         raise FileError(
-            f"{OWN_SCHEMA}.versions contains a row for {slot.describe()} that Comity did not write: {exc}"
+            f"{COMITY_SCHEMA}.versions contains a row for {slot.describe()} that Comity did not write: {exc}"
         ) from None
 
 
 def iter_all_entries(connection: Connection) -> Iterator[VersionEntry]:
     """The entries of all slots, one by one. The connection serves nothing else meanwhile."""
-    columns = f"{_COLUMNS}, coalesce({_SIDECAR}, {_NO_SIDECAR})"
-    rows = connection.execute(f"SELECT {columns} FROM {OWN_SCHEMA}.versions")  # noqa: S608  # our own names
+    columns = f"{_COLUMNS}, coalesce({_SIDECAR_SQL}, {_EMPTY_SIDECAR_SQL})"
+    rows = connection.execute(f"SELECT {columns} FROM {COMITY_SCHEMA}.versions")  # noqa: S608  # our own names
     return (VersionEntry(*row) for row in iter(rows.fetchone, None))
 
 
@@ -210,14 +210,14 @@ def list_staged_partitions(connection: Connection, asset: str) -> set[str]:
     """The partitions of an asset that have staged versions which are not in place."""
     rows = fetch_all_rows(
         connection,
-        f"SELECT partition FROM {OWN_SCHEMA}.versions WHERE asset = ? GROUP BY partition, name HAVING max(number) = 0",  # noqa: S608  # our own name
+        f"SELECT partition FROM {COMITY_SCHEMA}.versions WHERE asset = ? GROUP BY partition, name HAVING max(number) = 0",  # noqa: S608  # our own name
         asset,
     )
     return {str(partition) for (partition,) in rows}
 
 
 def require_view_name_available(
-    connection: Connection, slot: AssetPartition, staged_after_ms: int, *, exist: bool = False
+    connection: Connection, slot: AssetPartition, staged_after_ms: int, *, tables_exist: bool = False
 ) -> None:
     """Check that an asset can be shown under its name.
 
@@ -228,47 +228,47 @@ def require_view_name_available(
     Raises:
         ConfigError: another asset has that name, or a table or view that Comity did not make.
     """
-    shown = get_asset_view(slot.path)
-    promoted: dict[str, bool] = {}
-    if exist or has_version_tables(connection):
+    view = get_asset_view(slot.path)
+    committed: dict[str, bool] = {}
+    if tables_exist or has_version_tables(connection):
         rows = fetch_all_rows(
             connection,
-            f"SELECT asset, max(number) > 0 FROM {OWN_SCHEMA}.versions"  # noqa: S608  # our own name
+            f"SELECT asset, max(number) > 0 FROM {COMITY_SCHEMA}.versions"  # noqa: S608  # our own name
             " WHERE number > 0 OR staged_at >= ? GROUP BY asset",
             staged_after_ms,
         )
-        promoted = {str(asset): bool(is_promoted) for asset, is_promoted in rows}
-    for other in sorted(promoted.keys() - {slot.name}):
-        if get_asset_view(split_asset_name(other)).casefolded_name == shown.casefolded_name:
+        committed = {str(asset): bool(is_committed) for asset, is_committed in rows}
+    for other in sorted(committed.keys() - {slot.name}):
+        if get_asset_view(split_asset_name(other)).casefolded_name == view.casefolded_name:
             raise ConfigError(
                 f"{slot.name} and {other} cannot be stored in the same database, because DuckDB treats their"
                 " names as identical. Change the key of one asset, or store it in a separate database."
             )
-    if _is_view_name_taken(connection, shown, by_views=not promoted.get(slot.name, False)):
+    if _is_view_name_taken(connection, view, include_views=not committed.get(slot.name, False)):
         raise ConfigError(
-            f"{shown.sql} already exists and was not created by Comity. Drop or rename it, or store"
+            f"{view.sql} already exists and was not created by Comity. Drop or rename it, or store"
             f" {slot.name} in a different database."
         )
 
 
-def _is_view_name_taken(connection: Connection, shown: AssetView, *, by_views: bool) -> bool:
+def _is_view_name_taken(connection: Connection, view: AssetView, *, include_views: bool) -> bool:
     """Whether a table has the name of an asset's view; with `by_views`, also whether a view has it."""
     names = fetch_all_rows(
         connection,
         "SELECT schema_name, table_name FROM duckdb_tables() WHERE database_name = current_database()"
         " UNION ALL SELECT schema_name, view_name FROM duckdb_views()"
         " WHERE database_name = current_database() AND NOT internal AND ?",
-        by_views,
+        include_views,
     )
     return any(
-        AssetView(str(schema), str(name)).casefolded_name == shown.casefolded_name for schema, name in names
+        AssetView(str(schema), str(name)).casefolded_name == view.casefolded_name for schema, name in names
     )
 
 
-def write_rows(connection: Connection, table: Any, kind: str = SMALL) -> str:
+def write_rows(connection: Connection, table: Any, kind: str = SMALL_TABLE_PREFIX) -> str:
     """Write a table or reader of Arrow into a table that no view shows. Returns the name of the new table."""
     name = f"{kind}{secrets.token_hex(_RANDOM_BYTES)}"
-    if getattr(table, "num_rows", 0) > _GROUP_ROWS:
+    if getattr(table, "num_rows", 0) > _ROW_GROUP_SIZE:
         use_all_cores(connection)
     connection.register("comity_incoming", table)
     connection.execute(f"CREATE TABLE {quote_version_table(name)} AS SELECT * FROM comity_incoming")  # noqa: S608  # our own names
@@ -283,7 +283,7 @@ def save_original_types(connection: Connection, name: str, types: str) -> None:
 
 
 def read_original_types(connection: Connection, name: str) -> str:
-    """The text that `keep_types` has kept; empty if there is none."""
+    """The text that `save_original_types` has kept; empty if there is none."""
     rows = fetch_all_rows(
         connection,
         "SELECT comment FROM duckdb_tables() WHERE database_name = current_database() AND schema_name = ?"
@@ -299,7 +299,7 @@ def add_staged_entry(
 ) -> None:
     """Record the slot that a staged table belongs to."""
     connection.execute(
-        f"INSERT INTO {OWN_SCHEMA}.versions VALUES (?, ?, ?, ?, 0, FALSE, ''::BLOB, ?, 0)",  # noqa: S608  # our own name
+        f"INSERT INTO {COMITY_SCHEMA}.versions VALUES (?, ?, ?, ?, 0, FALSE, ''::BLOB, ?, 0)",  # noqa: S608  # our own name
         [name, slot.name, slot.partition, digest, now_ms],
     )
 
@@ -318,7 +318,7 @@ def read_all_rows(connection: Connection, source: str) -> Any:
             f"{source} is too large to load into memory. Its {rows} rows exceed the limit of"
             f" {FILE_BYTES_MAX} bytes."
         )
-    if rows > _GROUP_ROWS:
+    if rows > _ROW_GROUP_SIZE:
         use_all_cores(connection)
     return relation.to_arrow_table()
 
@@ -328,7 +328,7 @@ def commit_version(
     slot: AssetPartition,
     versions: Sequence[VersionEntry],
     version: VersionEntry,
-    kept: int,
+    retain_count: int,
     now_ms: int,
 ) -> None:
     """Make a staged version the current one: number it, and keep `kept` versions before it.
@@ -344,35 +344,37 @@ def commit_version(
     number, rolled_back = compute_next_version_number(versions[-1].number if versions else 0, staged), False
     if staged is not None and newest is not None and (newest == staged or newest.is_later_than(staged)):
         number = staged.number
-        for same in (entry for entry in versions if parse_generation(entry.sidecar) == staged):
+        for duplicate in (entry for entry in versions if parse_generation(entry.sidecar) == staged):
             # The same version is already there, and somebody may have changed its rows since.
-            number, rolled_back = same.number, same.rolled_back
-            delete_entry(connection, same.name, same.number)
+            number, rolled_back = duplicate.number, duplicate.rolled_back
+            delete_entry(connection, duplicate.name, duplicate.number)
     connection.execute(
-        f"INSERT INTO {OWN_SCHEMA}.versions SELECT name, asset, partition, digest, ?, ?, ?, staged_at, ?"  # noqa: S608  # our own name
-        f" FROM {OWN_SCHEMA}.versions WHERE name = ? AND number = 0",
+        f"INSERT INTO {COMITY_SCHEMA}.versions SELECT name, asset, partition, digest, ?, ?, ?, staged_at, ?"  # noqa: S608  # our own name
+        f" FROM {COMITY_SCHEMA}.versions WHERE name = ? AND number = 0",
         [number, rolled_back, version.sidecar, now_ms, version.name],
     )
     if versions:
-        _prune_old_versions(connection, slot, kept)
+        _prune_old_versions(connection, slot, retain_count)
 
 
-def restore_version(connection: Connection, slot: AssetPartition, version: VersionEntry, kept: int) -> None:
+def restore_version(
+    connection: Connection, slot: AssetPartition, version: VersionEntry, retain_count: int
+) -> None:
     """Make an earlier version the current one again. The versions after it are rolled back."""
     connection.execute(
-        f"UPDATE {OWN_SCHEMA}.versions SET rolled_back = number > ? WHERE asset = ? AND partition = ? AND number >= ?",  # noqa: S608  # our own name
+        f"UPDATE {COMITY_SCHEMA}.versions SET rolled_back = number > ? WHERE asset = ? AND partition = ? AND number >= ?",  # noqa: S608  # our own name
         [version.number, slot.name, slot.partition, version.number],
     )
     recreate_view(connection, slot)
-    _prune_old_versions(connection, slot, kept)
+    _prune_old_versions(connection, slot, retain_count)
 
 
-def _prune_old_versions(connection: Connection, slot: AssetPartition, kept: int) -> None:
+def _prune_old_versions(connection: Connection, slot: AssetPartition, retain_count: int) -> None:
     """Delete the oldest versions if more than `kept` exist, separately for earlier and for rolled-back versions."""
     versions = [entry for entry in list_partition_versions(connection, slot, sidecars=False) if entry.number]
-    before = [entry for entry in versions if not entry.rolled_back][:-1]
-    for some in (before, [entry for entry in versions if entry.rolled_back]):
-        for version in some[: max(0, len(some) - kept)]:
+    previous = [entry for entry in versions if not entry.rolled_back][:-1]
+    for group in (previous, [entry for entry in versions if entry.rolled_back]):
+        for version in group[: max(0, len(group) - retain_count)]:
             # It is also still staged if its writer was killed and another process has put it in place.
             for number in (version.number, 0):
                 delete_entry(connection, version.name, number)
@@ -380,8 +382,8 @@ def _prune_old_versions(connection: Connection, slot: AssetPartition, kept: int)
 
 def delete_entry(connection: Connection, name: str, number: int = 0) -> None:
     """Delete an entry of a version, and its table with the last entry that uses it. A missing entry is no error."""
-    connection.execute(f"DELETE FROM {OWN_SCHEMA}.versions WHERE name = ? AND number = ?", [name, number])  # noqa: S608  # our own name
-    if not fetch_all_rows(connection, f"SELECT 1 FROM {OWN_SCHEMA}.versions WHERE name = ? LIMIT 1", name):  # noqa: S608  # our own name
+    connection.execute(f"DELETE FROM {COMITY_SCHEMA}.versions WHERE name = ? AND number = ?", [name, number])  # noqa: S608  # our own name
+    if not fetch_all_rows(connection, f"SELECT 1 FROM {COMITY_SCHEMA}.versions WHERE name = ? LIMIT 1", name):  # noqa: S608  # our own name
         connection.execute(f"DROP TABLE IF EXISTS {quote_version_table(name)}")
 
 
@@ -391,7 +393,7 @@ def delete_abandoned_entries(
     """Delete versions of a slot that were staged before a time: the one with this name, or all if the name is empty."""
     old = fetch_all_rows(
         connection,
-        f"SELECT name FROM {OWN_SCHEMA}.versions"  # noqa: S608  # our own name
+        f"SELECT name FROM {COMITY_SCHEMA}.versions"  # noqa: S608  # our own name
         " WHERE ? IN ('', name) AND asset = ? AND partition = ? AND number = 0 AND staged_at < ?",
         name,
         slot.name,
@@ -404,19 +406,19 @@ def delete_abandoned_entries(
 
 def recreate_view(connection: Connection, slot: AssetPartition) -> None:
     """Make the view of an asset again."""
-    shown = get_asset_view(slot.path)
-    if _is_view_name_taken(connection, shown, by_views=False):
+    view = get_asset_view(slot.path)
+    if _is_view_name_taken(connection, view, include_views=False):
         # Somebody has made a table with this name since the version was staged. The version still counts for all
         # readers except users of the view. The next write reports the conflict.
         return
-    connection.execute(f"CREATE SCHEMA IF NOT EXISTS {quote_identifier(shown.schema)}")
-    connection.execute(f"CREATE OR REPLACE VIEW {shown.sql} AS {_build_view_query(connection, slot)}")
+    connection.execute(f"CREATE SCHEMA IF NOT EXISTS {quote_identifier(view.schema)}")
+    connection.execute(f"CREATE OR REPLACE VIEW {view.sql} AS {_build_view_query(connection, slot)}")
 
 
 def _build_view_query(connection: Connection, slot: AssetPartition) -> str:
-    counted = fetch_all_rows(
+    current_tables = fetch_all_rows(
         connection,
-        f"WITH counts AS (SELECT partition, arg_max(name, number) AS name FROM {OWN_SCHEMA}.versions"  # noqa: S608  # our own name
+        f"WITH counts AS (SELECT partition, arg_max(name, number) AS name FROM {COMITY_SCHEMA}.versions"  # noqa: S608  # our own name
         " WHERE asset = ? AND number > 0 AND NOT rolled_back AND (partition = '') = ? GROUP BY partition)"
         # A table that somebody has dropped is missing for its own partition alone.
         " SELECT partition, name FROM counts WHERE name IN"
@@ -426,17 +428,17 @@ def _build_view_query(connection: Connection, slot: AssetPartition) -> str:
         not slot.partition,
         VERSIONS_SCHEMA,
     )
-    names = [str(name) for _, name in counted]
+    names = [str(name) for _, name in current_tables]
     if not names:
         return _build_error_query(f"The data for {slot.name} no longer exists. Materialize the asset again.")
     if not slot.partition:
         return f"SELECT * FROM {quote_version_table(names[0])}"  # noqa: S608  # a quoted name
-    if len(names) > PARTITIONS_SHOWN:
+    if len(names) > VIEW_PARTITIONS_MAX:
         return _build_error_query(
-            f"{slot.name} has more than {PARTITIONS_SHOWN} partitions, which is too many for one view. To"
+            f"{slot.name} has more than {VIEW_PARTITIONS_MAX} partitions, which is too many for one view. To"
             " find the table for each partition, query comity.versions."
         )
-    differs = fetch_all_rows(
+    type_conflicts = fetch_all_rows(
         connection,
         "SELECT min(column_name) FROM duckdb_columns() WHERE database_name = current_database() AND schema_name = ?"
         " AND table_name IN (SELECT unnest(?::VARCHAR[])) GROUP BY lower(column_name)"
@@ -444,16 +446,16 @@ def _build_view_query(connection: Connection, slot: AssetPartition) -> str:
         VERSIONS_SCHEMA,
         names,
     )
-    if differs:
+    if type_conflicts:
         return _build_error_query(
-            f"Column {differs[0][0]} has different types in different partitions of {slot.name}. To find the"
+            f"Column {type_conflicts[0][0]} has different types in different partitions of {slot.name}. To find the"
             " table for each partition, query comity.versions."
         )
     return " UNION ALL BY NAME ".join(
         f"SELECT {quote_literal(str(partition))} AS {PARTITION_COLUMN}, * FROM {quote_version_table(str(name))}"  # noqa: S608  # quoted
-        for partition, name in counted
+        for partition, name in current_tables
     )
 
 
-def _build_error_query(words: str) -> str:
-    return f"SELECT error({quote_literal(words)}) AS {PARTITION_COLUMN}"
+def _build_error_query(message: str) -> str:
+    return f"SELECT error({quote_literal(message)}) AS {PARTITION_COLUMN}"

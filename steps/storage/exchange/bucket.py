@@ -25,31 +25,31 @@ from typing import Any, Final
 
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sidecar import read_sidecar_salt
-from comity.steps.storage.disk.asset_folder import SIDECAR_BYTES_MAX, SIDECAR_ENDING
+from comity.steps.storage.disk.asset_folder import SIDECAR_BYTES_MAX, SIDECAR_SUFFIX
 from comity.steps.storage.disk.large_files import ContentWriter, InMemoryFile, apply_salt
 from comity.steps.storage.disk.sealed_files import SealedFile, parse_sealed_file
 from comity.steps.storage.exchange.location import extract_copy_names
 from comity.steps.storage.generations import parse_sidecar_digest
 from comity.steps.storage.interfaces import FileError
 
-PIECE_BYTES: Final = 16 * 1_048_576
+CHUNK_BYTES: Final = 16 * 1_048_576
 """Bytes that are sent or fetched at once: enough to use a network well, and little beside a table."""
-READS_MAX: Final = 5
+READ_ATTEMPTS_MAX: Final = 5
 """How often a reader begins anew because a writer has replaced the version twice meanwhile."""
-REASON_CHARS: Final = 300
-_VERSIONS: Final = ".versions"
+ERROR_CHARS_MAX: Final = 300
+_VERSIONS_SUFFIX: Final = ".versions"
 _DIGEST: Final = re.compile(r"[0-9a-f]{64}")
 _PLAIN_ENDPOINT: Final = re.compile(r"https?://[A-Za-z0-9.\-\[\]:]+/?")
 """An endpoint of a host and a port."""
-_SHORT: Final = 4
+_NON_SECRET_CHARS_MAX: Final = 4
 """Characters of an option's value that is too short to be a key."""
-_FILE_SERVERS: Final = frozenset({"file", "ftp", "hdfs", "sftp", "smb", "ssh", "webhdfs"})
+_FILE_SERVER_PROTOCOLS: Final = frozenset({"file", "ftp", "hdfs", "sftp", "smb", "ssh", "webhdfs"})
 """Protocols whose files have no object versions, like those of a shared folder."""
-_NO_ANSWER: Final = re.compile(
+_CONNECTION_ERROR_PATTERN: Final = re.compile(
     r"(Connection|Timeout|HTTPClient|IncompleteRead|ClientPayload|ServiceRequest|ServiceResponse)Error$"
 )
 """The classes by which Python, botocore, aiohttp and Azure report a lost connection."""
-_BUSY: Final = (408, 429, 500, 502, 503, 504)
+_RETRYABLE_STATUSES: Final = (408, 429, 500, 502, 503, 504)
 """Statuses of HTTP after which the same request may pass."""
 
 
@@ -78,8 +78,8 @@ class BucketExchange:
             self._translate_errors(f"Cannot write {self.format_location(name)}"),
             contextlib.suppress(PermissionError),
         ):
-            files, root = self._open_filesystem()
-            _fetch_sidecar(files, f"{root}/{name}{SIDECAR_ENDING}")
+            filesystem, root = self._open_filesystem()
+            _fetch_sidecar(filesystem, f"{root}/{name}{SIDECAR_SUFFIX}")
 
     def write(self, name: str, data: bytes | ContentWriter, sidecar: bytes) -> None:
         digest = parse_sidecar_digest(sidecar)
@@ -88,21 +88,21 @@ class BucketExchange:
                 f"Cannot write {self.format_location(name)}, because the version's records contain no content hash."
             )
         with self._translate_errors(f"Cannot write {self.format_location(name)}"):
-            files, root = self._open_filesystem()
-            folder, pointer = f"{root}/{name}{_VERSIONS}", f"{root}/{name}{SIDECAR_ENDING}"
+            filesystem, root = self._open_filesystem()
+            folder, sidecar_path = f"{root}/{name}{_VERSIONS_SUFFIX}", f"{root}/{name}{SIDECAR_SUFFIX}"
             old: set[str] = set()
             # Old bytes do no harm if they cannot be listed or deleted. Each store refuses that with errors of its own.
             with contextlib.suppress(Exception):
-                before = parse_sidecar_digest(_fetch_sidecar(files, pointer) or b"")
-                old = {path.rpartition("/")[2] for path, _ in _list_directory(files, folder)} - {
-                    before,
+                previous_digest = parse_sidecar_digest(_fetch_sidecar(filesystem, sidecar_path) or b"")
+                old = {path.rpartition("/")[2] for path, _ in _list_directory(filesystem, folder)} - {
+                    previous_digest,
                     digest,
                 }
-            _upload(files, f"{folder}/{digest}", data)
-            files.pipe_file(pointer, sidecar)
+            _upload(filesystem, f"{folder}/{digest}", data)
+            filesystem.pipe_file(sidecar_path, sidecar)
             with contextlib.suppress(Exception):
                 for old_digest in filter(_DIGEST.fullmatch, sorted(old)):
-                    files.rm_file(f"{folder}/{old_digest}")
+                    filesystem.rm_file(f"{folder}/{old_digest}")
 
     def delete(self, name: str, digests: Collection[str], *, with_sidecar: bool) -> list[str]:
         """Delete the bytes of some versions of a copy, and then perhaps its sidecar. Returns those that it had.
@@ -111,101 +111,108 @@ class BucketExchange:
             FileError: the store refuses, or may still have the bytes.
         """
         from comity.steps.storage.exchange.object_versions import (
-            REMEDY,
+            S3_PERMISSIONS_HINT,
             abort_uploads,
             delete_object_versions,
             is_s3,
         )
 
         with self._translate_errors(f"Cannot delete the out-of-date copy {self.format_location(name)}"):
-            files, root = self._open_filesystem()
-            folder, pointer = f"{root}/{name}{_VERSIONS}", f"{root}/{name}{SIDECAR_ENDING}"
-            listed = {path for path, _ in _list_directory(files, folder)}
-            if not listed and not _has_bucket(files, root):
+            filesystem, root = self._open_filesystem()
+            folder, sidecar_path = f"{root}/{name}{_VERSIONS_SUFFIX}", f"{root}/{name}{SIDECAR_SUFFIX}"
+            listing = {path for path, _ in _list_directory(filesystem, folder)}
+            if not listing and not _has_bucket(filesystem, root):
                 raise FileError(f"Cannot list {self.address}, because the bucket does not exist.")
             paths = {f"{folder}/{digest}" for digest in digests}
-            deleted = paths & listed
+            deleted = paths & listing
             for path in deleted:
-                files.rm_file(path)
+                filesystem.rm_file(path)
             problem = (
                 f"The deletion was not recorded, because {self.address} may still retain object versions of"
                 " an out-of-date copy"
             )
-            if is_s3(files):
+            if is_s3(filesystem):
                 # After a failure the sidecar stays, so that a store without the own file also tries again.
-                with self._translate_errors(problem, REMEDY):
+                with self._translate_errors(problem, S3_PERMISSIONS_HINT):
                     deleted |= delete_object_versions(
-                        files, f"{folder}/", lambda version: version.path in paths
+                        filesystem, f"{folder}/", lambda version: version.path in paths
                     )
                     for path in paths:
-                        abort_uploads(files, path)
+                        abort_uploads(filesystem, path)
             if with_sidecar:
-                files.rm_file(pointer)
-            if is_s3(files):
+                filesystem.rm_file(sidecar_path)
+            if is_s3(filesystem):
                 # Sidecars hold no rows, and those of later versions may be locked for longer.
                 with contextlib.suppress(OSError):
-                    _delete_earlier_sidecars(files, pointer)
-            elif self.address.partition("://")[0] not in _FILE_SERVERS:
+                    _delete_earlier_sidecars(filesystem, sidecar_path)
+            elif self.address.partition("://")[0] not in _FILE_SERVER_PROTOCOLS:
                 raise FileError(
                     f"{problem}. Comity deleted the current objects, but it can list object versions only in"
                     " S3. Delete noncurrent and soft-deleted objects with your storage provider's tools."
                 )
             return sorted(path.rpartition("/")[2] for path in deleted)
 
-    def delete_earlier_versions(self, name: str, digest: str, *, unless_first: bytes) -> None:
+    def delete_earlier_versions(self, name: str, digest: str, *, unless_prefix: bytes) -> None:
         """Delete a copy's other versions, and its earlier object versions, unless they begin in a certain way."""
-        from comity.steps.storage.exchange.object_versions import REMEDY, delete_object_versions, is_s3
+        from comity.steps.storage.exchange.object_versions import (
+            S3_PERMISSIONS_HINT,
+            delete_object_versions,
+            is_s3,
+        )
 
         def lacks_prefix(path: str, **version: str) -> bool:
-            return bytes(files.cat_file(path, start=0, end=len(unless_first), **version)) != unless_first
+            return (
+                bytes(filesystem.cat_file(path, start=0, end=len(unless_prefix), **version)) != unless_prefix
+            )
 
         with self._translate_errors(f"Cannot delete the earlier versions of {self.format_location(name)}"):
-            files, root = self._open_filesystem()
-            for version_path, _ in _list_directory(files, f"{root}/{name}{_VERSIONS}"):
+            filesystem, root = self._open_filesystem()
+            for version_path, _ in _list_directory(filesystem, f"{root}/{name}{_VERSIONS_SUFFIX}"):
                 if not version_path.endswith(digest) and lacks_prefix(version_path):
-                    files.rm_file(version_path)
-        if is_s3(files):
+                    filesystem.rm_file(version_path)
+        if is_s3(filesystem):
             with self._translate_errors(
-                f"Noncurrent object versions of {self.format_location(name)} may still exist", REMEDY
+                f"Noncurrent object versions of {self.format_location(name)} may still exist",
+                S3_PERMISSIONS_HINT,
             ):
                 delete_object_versions(
-                    files,
-                    f"{root}/{name}{_VERSIONS}/",
+                    filesystem,
+                    f"{root}/{name}{_VERSIONS_SUFFIX}/",
                     lambda version: (
                         not version.is_current and lacks_prefix(version.path, version_id=version.id)
                     ),
                 )
-                _delete_earlier_sidecars(files, f"{root}/{name}{SIDECAR_ENDING}")
+                _delete_earlier_sidecars(filesystem, f"{root}/{name}{SIDECAR_SUFFIX}")
 
     def read_sidecar(self, name: str) -> bytes | None:
         with self._translate_errors(f"Cannot read {self.format_location(name)}"):
-            files, root = self._open_filesystem()
-            return _fetch_sidecar(files, f"{root}/{name}{SIDECAR_ENDING}")
+            filesystem, root = self._open_filesystem()
+            return _fetch_sidecar(filesystem, f"{root}/{name}{SIDECAR_SUFFIX}")
 
     def read(self, name: str, bytes_max: int) -> tuple[InMemoryFile | SealedFile, bytes] | None:
-        where = self.format_location(name)
-        for _ in range(READS_MAX):
-            beside = self.read_sidecar(name)
-            if beside is None:
+        location = self.format_location(name)
+        for _ in range(READ_ATTEMPTS_MAX):
+            sidecar = self.read_sidecar(name)
+            if sidecar is None:
                 return None
-            digest = parse_sidecar_digest(beside)
+            digest = parse_sidecar_digest(sidecar)
             if digest is None:
                 raise FileError(
-                    f"Cannot read the sidecar file for {where}, which contains the version's signed records."
+                    f"Cannot read the sidecar file for {location}, which contains the version's signed records."
                     " Ask the partner to materialize the asset again."
                 )
-            with self._translate_errors(f"Cannot read {where}"), contextlib.suppress(FileNotFoundError):
-                files, root = self._open_filesystem()
-                data = _download(files, f"{root}/{name}{_VERSIONS}/{digest}", where, bytes_max)
+            with self._translate_errors(f"Cannot read {location}"), contextlib.suppress(FileNotFoundError):
+                filesystem, root = self._open_filesystem()
+                data = _download(filesystem, f"{root}/{name}{_VERSIONS_SUFFIX}/{digest}", location, bytes_max)
                 sealed = parse_sealed_file(Path(name), data)
                 if sealed is not None:
-                    return sealed, beside
+                    return sealed, sidecar
                 return apply_salt(
                     InMemoryFile(Path(name), data, hashlib.sha256(data).hexdigest()),
-                    read_sidecar_salt(beside),
-                ), beside
+                    read_sidecar_salt(sidecar),
+                ), sidecar
         raise FileError(
-            f"The data for {where} is missing, or was replaced during each of {READS_MAX} attempts to read"
+            f"The data for {location} is missing, or was replaced during each of {READ_ATTEMPTS_MAX} attempts to read"
             " it."
         )
 
@@ -214,20 +221,20 @@ class BucketExchange:
 
     def _iter_paths(self) -> Iterator[str]:
         with self._translate_errors(f"Cannot list {self.address}"):
-            files, root = self._open_filesystem()
+            filesystem, root = self._open_filesystem()
             folders = [root]
             while folders:
                 folder = folders.pop()
-                listed = _list_directory(files, folder)
-                if folder == root and not (listed or _has_bucket(files, root)):
+                listing = _list_directory(filesystem, folder)
+                if folder == root and not (listing or _has_bucket(filesystem, root)):
                     raise FileError(f"Cannot list {self.address}, because the bucket does not exist.")
-                for name, is_folder in listed:
-                    below = name.removeprefix(f"{root}/")
+                for name, is_folder in listing:
+                    relative_path = name.removeprefix(f"{root}/")
                     if not is_folder:
-                        yield below
-                    elif not name.endswith(_VERSIONS) and not name.rpartition("/")[2].startswith("."):
+                        yield relative_path
+                    elif not name.endswith(_VERSIONS_SUFFIX) and not name.rpartition("/")[2].startswith("."):
                         folders.append(name)
-                        yield f"{below}/"
+                        yield f"{relative_path}/"
 
     def _open_filesystem(self) -> tuple[Any, str]:
         """The file system, and the location in it."""
@@ -235,24 +242,24 @@ class BucketExchange:
             # It has no types, and is only needed for stores.
             fsspec: Any = import_module("fsspec")
             # Others write there, too: a listing that is kept would be an old one.
-            files, root = fsspec.url_to_fs(self.address, **{"use_listings_cache": False, **self.options})
+            filesystem, root = fsspec.url_to_fs(self.address, **{"use_listings_cache": False, **self.options})
         except ImportError as exc:
             raise ConfigError(
                 f"{self.address} requires a package that is not installed ({self._redact_error(exc)}). Install"
                 " the package for this type of storage, such as s3fs, and install the `buckets` extra from"
                 " the same source as Comity: pip install '/path/to/comity[buckets]'"
             ) from None
-        return files, str(root).rstrip("/")
+        return filesystem, str(root).rstrip("/")
 
     @contextlib.contextmanager
-    def _translate_errors(self, what: str, remedy: str = "") -> Generator[None]:
+    def _translate_errors(self, action: str, remedy: str = "") -> Generator[None]:
         """Turn an exception of the file system into a `FileError` whose text and causes hold no keys."""
         try:
             yield
         except (FileError, ConfigError):
             raise
         except Exception as exc:  # noqa: BLE001  # each store has exceptions of its own, without a common class
-            problem = f"{what}: {type(exc).__name__}: {self._redact_error(exc)}"
+            problem = f"{action}: {type(exc).__name__}: {self._redact_error(exc)}"
             if _is_outage(exc):
                 raise BucketUnavailableError(problem) from None
             raise FileError(f"{problem.rstrip('.')}. {remedy}" if remedy else problem) from None
@@ -263,32 +270,34 @@ class BucketExchange:
         for value in sorted(
             set(_iter_strings(self.options)) - _find_safe_endpoints(self.options), key=len, reverse=True
         ):
-            if len(value) > _SHORT:
+            if len(value) > _NON_SECRET_CHARS_MAX:
                 text = text.replace(value, "***")
-        return text[:REASON_CHARS]
+        return text[:ERROR_CHARS_MAX]
 
 
 def _is_outage(error: BaseException) -> bool:
     """Whether a failure may pass by itself. Wrong keys, a missing bucket and an untrusted certificate do not."""
     if "CERTIFICATE_VERIFY_FAILED" in str(error):
         return False
-    if any(_NO_ANSWER.search(kind.__name__) for kind in type(error).__mro__):
+    if any(_CONNECTION_ERROR_PATTERN.search(kind.__name__) for kind in type(error).__mro__):
         return True
     # The packages of Azure, Google and S3 each keep the status in another place.
     details: dict[str, Any] = vars(error)
     status = details.get("status_code", details.get("code"))
     with contextlib.suppress(KeyError, TypeError):
         status = details["response"]["ResponseMetadata"]["HTTPStatusCode"]
-    if status in _BUSY:
+    if status in _RETRYABLE_STATUSES:
         return True
     return error.__cause__ is not None and _is_outage(error.__cause__)
 
 
-def _delete_earlier_sidecars(files: Any, path: str) -> None:
+def _delete_earlier_sidecars(filesystem: Any, path: str) -> None:
     """An earlier sidecar may have the salt with which a guess of the rows can be confirmed."""
     from comity.steps.storage.exchange.object_versions import delete_object_versions
 
-    delete_object_versions(files, path, lambda version: (version.path, version.is_current) == (path, False))
+    delete_object_versions(
+        filesystem, path, lambda version: (version.path, version.is_current) == (path, False)
+    )
 
 
 def _find_safe_endpoints(options: Mapping[str, Any]) -> set[str]:
@@ -306,14 +315,14 @@ def _iter_strings(value: object) -> Iterator[str]:
             yield from _iter_strings(entry)
 
 
-def _upload(files: Any, path: str, data: bytes | ContentWriter) -> None:
+def _upload(filesystem: Any, path: str, data: bytes | ContentWriter) -> None:
     """Upload bytes in pieces. The object appears, or replaces the one before, when all have arrived."""
-    file = files.open(path, "wb", block_size=PIECE_BYTES)
+    file = filesystem.open(path, "wb", block_size=CHUNK_BYTES)
     try:
         if isinstance(data, bytes):
-            whole = memoryview(data)
-            for at in range(0, len(whole), PIECE_BYTES):
-                file.write(whole[at : at + PIECE_BYTES])
+            view = memoryview(data)
+            for at in range(0, len(view), CHUNK_BYTES):
+                file.write(view[at : at + CHUNK_BYTES])
         else:
             data(file)
         file.close()
@@ -326,49 +335,49 @@ def _upload(files: Any, path: str, data: bytes | ContentWriter) -> None:
         raise
 
 
-def _download(files: Any, path: str, where: str, bytes_max: int) -> bytes:
+def _download(filesystem: Any, path: str, location: str, bytes_max: int) -> bytes:
     """Download bytes in pieces, if they are not too many."""
-    size = int(files.info(path)["size"])
+    size = int(filesystem.info(path)["size"])
     if size > bytes_max:
-        raise FileError(f"{where} is {size} bytes, which exceeds `partner_bytes_max` ({bytes_max}).")
+        raise FileError(f"{location} is {size} bytes, which exceeds `partner_bytes_max` ({bytes_max}).")
     # A BytesIO hands its bytes over without a second copy.
     data = io.BytesIO()
-    for at in range(0, size, PIECE_BYTES):
-        data.write(files.cat_file(path, start=at, end=min(at + PIECE_BYTES, size)))
+    for at in range(0, size, CHUNK_BYTES):
+        data.write(filesystem.cat_file(path, start=at, end=min(at + CHUNK_BYTES, size)))
     return data.getvalue()
 
 
-def _fetch_sidecar(files: Any, path: str) -> bytes | None:
+def _fetch_sidecar(filesystem: Any, path: str) -> bytes | None:
     """A small object; None if it does not exist."""
     try:
-        return bytes(files.cat_file(path, start=0, end=SIDECAR_BYTES_MAX))
+        return bytes(filesystem.cat_file(path, start=0, end=SIDECAR_BYTES_MAX))
     except FileNotFoundError:
         return None
 
 
-def _has_bucket(files: Any, root: str) -> bool:
+def _has_bucket(filesystem: Any, root: str) -> bool:
     """Whether the bucket of a location exists. The location itself exists only when somebody has written there."""
 
-    def is_missing(look: Any) -> bool:
+    def is_missing(probe: Any) -> bool:
         try:
-            look(root.partition("/")[0])
+            probe(root.partition("/")[0])
         except Exception as exc:  # noqa: BLE001  # this organization may not know; each store says so in its own way
             return isinstance(exc, FileNotFoundError)
         return False
 
     # Google's package finds no information about an empty bucket either.
-    return not (is_missing(files.info) and is_missing(files.ls))
+    return not (is_missing(filesystem.info) and is_missing(filesystem.ls))
 
 
-def _list_directory(files: Any, folder: str) -> list[tuple[str, bool]]:
+def _list_directory(filesystem: Any, folder: str) -> list[tuple[str, bool]]:
     """The names directly below a folder, each with whether it is a folder. They are sorted, and each is given once.
 
     Stores also name the folder itself, if an object has its name with a slash at the end, or if a key has `//`. Some
     name a folder twice.
     """
     try:
-        entries = files.ls(folder, detail=True)
+        entries = filesystem.ls(folder, detail=True)
     except FileNotFoundError:
         return []
-    listed = {(str(entry["name"]).rstrip("/"), entry["type"] == "directory") for entry in entries}
-    return sorted(entry for entry in listed if entry[0].startswith(f"{folder}/"))
+    listing = {(str(entry["name"]).rstrip("/"), entry["type"] == "directory") for entry in entries}
+    return sorted(entry for entry in listing if entry[0].startswith(f"{folder}/"))

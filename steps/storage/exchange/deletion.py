@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from comity.node.client import NodeClient
-from comity.node.client.governance_schemas import EVERYBODY, DeletionRequest, OutOfDateVersion
+from comity.node.client.governance_schemas import ALL_MEMBERS, DeletionRequest, OutOfDateVersion
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.storage.disk.asset_folder import get_sidecar_path
 from comity.steps.storage.disk.file_system import flush_folder
@@ -26,8 +26,8 @@ def delete_copies(
     client: NodeClient,
     shared: SharedLocations,
     names: Sequence[str],
-    own: Path,
-    old: Sequence[OutOfDateVersion],
+    source_path: Path,
+    outdated: Sequence[OutOfDateVersion],
 ) -> int:
     """Delete the copies of old versions of one partition in all locations, and tell the node. Returns their number.
 
@@ -39,19 +39,21 @@ def delete_copies(
         FileError: a location refuses, is not given any more, or has a copy of which no sidecar tells the version.
         NodeError: the node does not answer.
     """
-    for member in {member for version in old for member in version.copied_to} & shared.locations.keys():
-        _require_mounted(shared.locations[member], old[0].asset)
+    for member in {member for version in outdated for member in version.copied_to} & shared.locations.keys():
+        _require_mounted(shared.locations[member], outdated[0].asset)
     # A store that has lost its folder writes no copy of it.
-    with acquire_copy_lock(own) if own.parent.is_dir() else contextlib.nullcontext():
-        deleted = _delete_from_all_locations(shared, names, old)
-    for old_version in old:
+    with acquire_copy_lock(source_path) if source_path.parent.is_dir() else contextlib.nullcontext():
+        deleted = _delete_from_all_locations(shared, names, outdated)
+    for old_version in outdated:
         # The record says that no copy is left anywhere.
         if shared.locations.keys() >= set(old_version.copied_to):
             client.record_deletion(DeletionRequest(old_version.actuation, "exchange", deleted[old_version]))
-    if unseen := sorted({member for copy in old for member in copy.copied_to} - shared.locations.keys()):
-        whom = ", ".join("all partners" if member == EVERYBODY else member for member in unseen)
+    if unconfigured := sorted(
+        {member for copy in outdated for member in copy.copied_to} - shared.locations.keys()
+    ):
+        recipients = ", ".join("all partners" if member == ALL_MEMBERS else member for member in unconfigured)
         raise FileError(
-            f"Cannot delete the out-of-date copy of {old[0].asset} for {whom}, because its location is no"
+            f"Cannot delete the out-of-date copy of {outdated[0].asset} for {recipients}, because its location is no"
             " longer in `exchange`. Create a comity.Files without `publish`, include every location that"
             " the asset was copied to, and call copy_approved() on it once."
         )
@@ -59,21 +61,21 @@ def delete_copies(
 
 
 def _delete_from_all_locations(
-    shared: SharedLocations, names: Sequence[str], old: Sequence[OutOfDateVersion]
+    shared: SharedLocations, names: Sequence[str], outdated: Sequence[OutOfDateVersion]
 ) -> Counter[OutOfDateVersion]:
     """A location that refuses keeps no other copy from being deleted. Raises the first refusal at the end."""
-    deleted, refusals = Counter[OutOfDateVersion](), list[FileError]()
+    deleted, errors = Counter[OutOfDateVersion](), list[FileError]()
     for exchange in shared.locations.values():
         for name in names:
             try:
-                deleted.update(_delete_out_of_date_copy(exchange, name, old))
+                deleted.update(_delete_out_of_date_copy(exchange, name, outdated))
             except BucketUnavailableError as outage:
-                refusals.append(outage)
+                errors.append(outage)
                 break
-            except FileError as refusal:
-                refusals.append(refusal)
-    if refusals:
-        raise refusals[0]
+            except FileError as error:
+                errors.append(error)
+    if errors:
+        raise errors[0]
     return deleted
 
 
@@ -88,16 +90,22 @@ def _require_mounted(exchange: Exchange, asset: str) -> None:
 
 
 def _delete_out_of_date_copy(
-    exchange: Exchange, name: str, old: Sequence[OutOfDateVersion]
+    exchange: Exchange, name: str, outdated: Sequence[OutOfDateVersion]
 ) -> Iterator[OutOfDateVersion]:
     """Delete the copy under one name if it is old, and the old bytes that a bucket has kept. Yields their versions."""
     record = parse_materialization_record(exchange.read_sidecar(name) or b"")
-    slot = (record[1].asset, record[1].partition, record[1].generation) if record is not None else None
-    current = next((copy for copy in old if (copy.asset, copy.partition, copy.generation) == slot), None)
+    version_key = (record[1].asset, record[1].partition, record[1].generation) if record is not None else None
+    current = next(
+        (copy for copy in outdated if (copy.asset, copy.partition, copy.generation) == version_key), None
+    )
     if isinstance(exchange, BucketExchange):
         # A new version may have the same bytes.
-        kept = record[1].content.digest.hex() if record is not None and current is None else ""
-        versions = {copy.digest: copy for copy in (*old, *filter(None, [current])) if copy.digest != kept}
+        current_digest = record[1].content.digest.hex() if record is not None and current is None else ""
+        versions = {
+            copy.digest: copy
+            for copy in (*outdated, *filter(None, [current]))
+            if copy.digest != current_digest
+        }
         yield from map(
             versions.__getitem__, exchange.delete(name, versions, with_sidecar=current is not None)
         )
@@ -117,7 +125,7 @@ def _delete_out_of_date_copy(
 
 def _unlink_copy_and_sidecar(root: Path, path: Path) -> bool:
     """Delete a copy, and then its sidecar. Returns whether the copy was there."""
-    was_there = False
+    existed = False
     # A link in a shared folder could lead to the organization's own files.
     if not path.parent.resolve().is_relative_to(root.resolve()):
         raise FileError(
@@ -127,7 +135,7 @@ def _unlink_copy_and_sidecar(root: Path, path: Path) -> bool:
     with translate_disk_errors(f"Cannot delete the out-of-date copy {path}"):
         with contextlib.suppress(FileNotFoundError):
             path.unlink()
-            was_there = True
+            existed = True
         get_sidecar_path(path).unlink(missing_ok=True)
         flush_folder(path.parent)
-    return was_there
+    return existed

@@ -22,10 +22,10 @@ from typing import Final, Protocol
 
 from comity.protocol.exchange.sidecar import read_sidecar_salt
 from comity.steps.storage.disk.asset_folder import (
-    NEXT_FOLDER,
-    NEXT_MAX,
     SIDECAR_BYTES_MAX,
-    SIDECAR_ENDING,
+    SIDECAR_SUFFIX,
+    STAGED_VERSIONS_MAX,
+    STAGING_FOLDER,
     AssetFolder,
     get_sidecar_path,
     read_file,
@@ -33,7 +33,7 @@ from comity.steps.storage.disk.asset_folder import (
     require_no_alias,
 )
 from comity.steps.storage.disk.file_names import parse_asset_file_path
-from comity.steps.storage.disk.file_system import PRIVATE
+from comity.steps.storage.disk.file_system import PRIVATE_MODES
 from comity.steps.storage.disk.large_files import ContentWriter, InMemoryFile, apply_salt, create_copy_writer
 from comity.steps.storage.disk.locks import lock_folder
 from comity.steps.storage.disk.sealed_files import SealedFile, open_if_sealed
@@ -42,9 +42,9 @@ from comity.steps.storage.interfaces import FileError, translate_disk_errors
 from comity.steps.tables.formats import FORMATS
 from comity.steps.tables.open_file import OpenFile
 
-LISTED_MAX: Final = 1_000_000
+LISTING_ENTRIES_MAX: Final = 1_000_000
 """Most files and folders of one location that are searched. Anyone who shares it can fill it."""
-EVERYBODY: Final = "*"
+ALL_PARTNERS: Final = "*"
 """Stands for every other member: everybody who can read a location that all share."""
 
 log = logging.getLogger("comity.dagster_bridge")
@@ -88,48 +88,48 @@ class Exchange(Protocol):
     def iter_copy_names(self) -> Iterator[str]:
         """The names of the copies that have a sidecar, without those in hidden folders.
 
-        If there are more than `LISTED_MAX` files and folders, the others are left out, with a warning in the log.
+        If there are more than `LISTING_ENTRIES_MAX` files and folders, the others are left out, with a warning in the log.
         """
         ...
 
 
-def build_copy_name(path: Sequence[str], partition: str, ending: str) -> str:
-    """The name of a partition's copy. `path` is the member and the asset's path. Raises as `AssetFolder.path`."""
-    return AssetFolder(Path(), shared=True).resolve_path(path, partition, ending).as_posix()
+def build_copy_name(path: Sequence[str], partition: str, suffix: str) -> str:
+    """The name of a partition's copy. `path` is the member and the asset's path. Raises as `AssetFolder.resolve_path`."""
+    return AssetFolder(Path(), shared=True).resolve_path(path, partition, suffix).as_posix()
 
 
 @contextlib.contextmanager
 def lock_content_for_copy(
-    own: Path, sidecar: bytes, data: bytes | None
+    source_path: Path, sidecar: bytes, data: bytes | None
 ) -> Generator[bytes | ContentWriter | None]:
-    """As `copying_alone`. Yields the file's content; None if a later version has replaced it meanwhile.
+    """As `acquire_copy_lock`. Yields the file's content; None if a later version has replaced it meanwhile.
 
     Args:
         data: its bytes; None if it is large or sealed. Then it is read from its place.
     """
-    with acquire_copy_lock(own):
-        there = parse_generation(read_sidecar(own) or b"")
-        if there is not None and there.is_later_than(parse_generation(sidecar)):
+    with acquire_copy_lock(source_path):
+        current_generation = parse_generation(read_sidecar(source_path) or b"")
+        if current_generation is not None and current_generation.is_later_than(parse_generation(sidecar)):
             yield None
         else:
-            yield _open_content_writer(own, sidecar) if data is None else data
+            yield _open_content_writer(source_path, sidecar) if data is None else data
 
 
 @contextlib.contextmanager
-def acquire_copy_lock(own: Path) -> Generator[None]:
+def acquire_copy_lock(source_path: Path) -> Generator[None]:
     """Wait until nobody else copies an own file. Raises: FileError: the disk refuses."""
     # Use a separate lock. A slow network must not block the organization's own versions.
-    turn = own.parent / NEXT_FOLDER
-    with translate_disk_errors(f"Cannot copy {own}"):
-        turn.mkdir(PRIVATE.folder, exist_ok=True)
-        with lock_folder(turn):
+    lock_dir = source_path.parent / STAGING_FOLDER
+    with translate_disk_errors(f"Cannot copy {source_path}"):
+        lock_dir.mkdir(PRIVATE_MODES.folder, exist_ok=True)
+        with lock_folder(lock_dir):
             yield
 
 
-def _open_content_writer(own: Path, sidecar: bytes) -> ContentWriter | None:
+def _open_content_writer(source_path: Path, sidecar: bytes) -> ContentWriter | None:
     """Writes a copy of the large file in a place; None if another version is there."""
-    with lock_folder(own.parent):
-        return create_copy_writer(OpenFile(own)) if read_sidecar(own) == sidecar else None
+    with lock_folder(source_path.parent):
+        return create_copy_writer(OpenFile(source_path)) if read_sidecar(source_path) == sidecar else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,19 +165,19 @@ class FolderExchange:
 
     def write(self, name: str, data: bytes | ContentWriter, sidecar: bytes) -> None:
         self._require_no_alias(name)
-        place, path, digest = (
+        asset_folder, path, digest = (
             AssetFolder(self.root, shared=True),
             self.root / name,
             parse_sidecar_digest(sidecar),
         )
-        coming = _get_pending_sidecar_path(path, digest) if digest is not None else None
-        if coming is not None:
-            place.write(coming, sidecar)
-        place.write(path, data)
-        place.write(get_sidecar_path(path), sidecar)
-        if coming is not None:
+        pending = _get_pending_sidecar_path(path, digest) if digest is not None else None
+        if pending is not None:
+            asset_folder.write(pending, sidecar)
+        asset_folder.write(path, data)
+        asset_folder.write(get_sidecar_path(path), sidecar)
+        if pending is not None:
             with contextlib.suppress(OSError):
-                coming.unlink()
+                pending.unlink()
 
     def read_sidecar(self, name: str) -> bytes | None:
         return read_sidecar(self.root / name)
@@ -190,15 +190,15 @@ class FolderExchange:
         file = open_if_sealed(path) or read_file(path)
         if file is None:
             return None
-        beside = self.read_sidecar(name) or b""
-        if parse_sidecar_digest(beside) not in (None, _apply_sidecar_salt(file, beside).digest):
-            fitting = (
+        sidecar = self.read_sidecar(name) or b""
+        if parse_sidecar_digest(sidecar) not in (None, _apply_sidecar_salt(file, sidecar).digest):
+            matching = (
                 new
                 for new in _iter_pending_sidecars(path, file.digest)
                 if parse_sidecar_digest(new) == _apply_sidecar_salt(file, new).digest
             )
-            beside = next(fitting, beside)
-        return _apply_sidecar_salt(file, beside), beside
+            sidecar = next(matching, sidecar)
+        return _apply_sidecar_salt(file, sidecar), sidecar
 
     def iter_copy_names(self) -> Iterator[str]:
         return extract_copy_names(self._iter_paths(), self.address)
@@ -218,16 +218,18 @@ class FolderExchange:
 
 
 def extract_copy_names(files: Iterator[str], address: str) -> Iterator[str]:
-    """The names of the copies whose sidecars are among the first `LISTED_MAX` names of a location.
+    """The names of the copies whose sidecars are among the first `LISTING_ENTRIES_MAX` names of a location.
 
     The names of folders end with a slash.
     """
-    for name in islice(files, LISTED_MAX):
-        if name.endswith(SIDECAR_ENDING):
-            yield name.removesuffix(SIDECAR_ENDING)
+    for name in islice(files, LISTING_ENTRIES_MAX):
+        if name.endswith(SIDECAR_SUFFIX):
+            yield name.removesuffix(SIDECAR_SUFFIX)
     if next(files, None) is not None:
         log.warning(
-            "%s contains more than %d files and directories. The rest are ignored.", address, LISTED_MAX
+            "%s contains more than %d files and directories. The rest are ignored.",
+            address,
+            LISTING_ENTRIES_MAX,
         )
 
 
@@ -239,11 +241,11 @@ def _apply_sidecar_salt(file: InMemoryFile | SealedFile, sidecar: bytes) -> InMe
 def _iter_pending_sidecars(path: Path, digest: str) -> Iterator[bytes]:
     """The sidecars of copies that are being replaced. The bytes do not tell the name of a salted one."""
     first = _get_pending_sidecar_path(path, digest)
-    for candidate in (first, *islice(first.parent.glob(f"*{SIDECAR_ENDING}"), NEXT_MAX)):
-        if (coming := read_file(candidate, SIDECAR_BYTES_MAX)) is not None:
-            yield coming.data
+    for candidate in (first, *islice(first.parent.glob(f"*{SIDECAR_SUFFIX}"), STAGED_VERSIONS_MAX)):
+        if (pending := read_file(candidate, SIDECAR_BYTES_MAX)) is not None:
+            yield pending.data
 
 
 def _get_pending_sidecar_path(path: Path, digest: str) -> Path:
     """The sidecar of a copy that is being replaced, under the digest of the new bytes."""
-    return path.parent / NEXT_FOLDER / f"{digest}{SIDECAR_ENDING}"
+    return path.parent / STAGING_FOLDER / f"{digest}{SIDECAR_SUFFIX}"

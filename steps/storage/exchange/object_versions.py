@@ -10,14 +10,14 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any, Final
 
-REMEDY: Final = (
+S3_PERMISSIONS_HINT: Final = (
     "Grant the writer s3:ListBucketVersions, s3:GetObjectVersion, s3:DeleteObjectVersion,"
     " s3:ListBucketMultipartUploads, and s3:AbortMultipartUpload. If an object lock applies, try again"
     " after it expires."
 )
-_DIRECTORY_BUCKET: Final = "--x-s3"
+_DIRECTORY_BUCKET_SUFFIX: Final = "--x-s3"
 """The end of the name of S3's directory buckets. They have no versions, and list only whole folders."""
-_UNSUPPORTED: Final = (HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED)
+_UNSUPPORTED_STATUSES: Final = (HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,42 +29,44 @@ class ObjectVersion:
     is_current: bool
 
 
-def is_s3(files: Any) -> bool:
-    return hasattr(files, "call_s3")
+def is_s3(filesystem: Any) -> bool:
+    return hasattr(filesystem, "call_s3")
 
 
-def delete_object_versions(files: Any, prefix: str, is_unwanted: Callable[[ObjectVersion], bool]) -> set[str]:
+def delete_object_versions(
+    filesystem: Any, prefix: str, is_unwanted: Callable[[ObjectVersion], bool]
+) -> set[str]:
     """Delete some object versions, and see that they are gone. Returns the paths of their objects."""
-    unwanted = list(filter(is_unwanted, list_object_versions(files, prefix)))
+    unwanted = list(filter(is_unwanted, list_object_versions(filesystem, prefix)))
     # The oldest come first, because their locks end first.
     for version in reversed(unwanted):
         bucket, _, key = version.path.partition("/")
-        files.call_s3("delete_object", Bucket=bucket, Key=key, VersionId=version.id)
-    if any(map(is_unwanted, list_object_versions(files, prefix) if unwanted else ())):
+        filesystem.call_s3("delete_object", Bucket=bucket, Key=key, VersionId=version.id)
+    if any(map(is_unwanted, list_object_versions(filesystem, prefix) if unwanted else ())):
         raise OSError("an object version is still listed after it was deleted")
     return {version.path for version in unwanted}
 
 
-def abort_uploads(files: Any, path: str) -> None:
+def abort_uploads(filesystem: Any, path: str) -> None:
     """Delete the parts that killed writers have left of one object. MinIO lists them only by the whole key."""
     bucket, _, key = path.partition("/")
-    prefix = f"{path.rpartition('/')[0]}/" if bucket.endswith(_DIRECTORY_BUCKET) else path
+    prefix = f"{path.rpartition('/')[0]}/" if bucket.endswith(_DIRECTORY_BUCKET_SUFFIX) else path
     for upload in list(
-        _iter_paginated_entries(files, "list_multipart_uploads", prefix, "Uploads", "UploadIdMarker")
+        _iter_paginated_entries(filesystem, "list_multipart_uploads", prefix, "Uploads", "UploadIdMarker")
     ):
         if upload["Key"] == key:
-            files.call_s3("abort_multipart_upload", Bucket=bucket, Key=key, UploadId=upload["UploadId"])
+            filesystem.call_s3("abort_multipart_upload", Bucket=bucket, Key=key, UploadId=upload["UploadId"])
 
 
-def list_object_versions(files: Any, prefix: str) -> list[ObjectVersion]:
+def list_object_versions(filesystem: Any, prefix: str) -> list[ObjectVersion]:
     """The object versions below a prefix; none if the bucket has never had versions, or cannot have any."""
     bucket = prefix.partition("/")[0]
     try:
         entries = list(
-            _iter_paginated_entries(files, "list_object_versions", prefix, "Versions", "VersionIdMarker")
+            _iter_paginated_entries(filesystem, "list_object_versions", prefix, "Versions", "VersionIdMarker")
         )
     except OSError as exc:
-        if _is_unversioned(files, bucket, exc):
+        if _is_unversioned(filesystem, bucket, exc):
             return []
         raise
     return [
@@ -72,30 +74,34 @@ def list_object_versions(files: Any, prefix: str) -> list[ObjectVersion]:
     ]
 
 
-def _is_unversioned(files: Any, bucket: str, unlisted: OSError) -> bool:
+def _is_unversioned(filesystem: Any, bucket: str, listing_error: OSError) -> bool:
     """Whether a bucket that lists no versions has none. It has a status from the day of its first versioning."""
     try:
-        return not files.call_s3("get_bucket_versioning", Bucket=bucket).get("Status")
+        return not filesystem.call_s3("get_bucket_versioning", Bucket=bucket).get("Status")
     except OSError as exc:
-        return bucket.endswith(_DIRECTORY_BUCKET) or all(map(_is_unsupported, (unlisted, exc)))
+        return bucket.endswith(_DIRECTORY_BUCKET_SUFFIX) or all(map(_is_unsupported, (listing_error, exc)))
 
 
 def _is_unsupported(error: OSError) -> bool:
     """Whether the store lacks a call. A missing right or an outage says nothing about versions."""
-    answer: Any = getattr(error.__cause__, "response", None) or {}
-    return answer.get("ResponseMetadata", {}).get("HTTPStatusCode") in _UNSUPPORTED
+    response: Any = getattr(error.__cause__, "response", None) or {}
+    return response.get("ResponseMetadata", {}).get("HTTPStatusCode") in _UNSUPPORTED_STATUSES
 
 
-def _iter_paginated_entries(files: Any, call: str, prefix: str, field: str, marker: str) -> Iterator[Any]:
+def _iter_paginated_entries(
+    filesystem: Any, call: str, prefix: str, field: str, marker: str
+) -> Iterator[Any]:
     """The entries on all pages of a listing."""
     bucket, _, key = prefix.partition("/")
-    after: dict[str, str] = {}
+    markers: dict[str, str] = {}
     while True:
-        page = files.call_s3(call, Bucket=bucket, Prefix=key, **after)
+        page = filesystem.call_s3(call, Bucket=bucket, Prefix=key, **markers)
         yield from page.get(field, ())
         if not page.get("IsTruncated"):
             return
-        following = {name: page[f"Next{name}"] for name in ("KeyMarker", marker) if page.get(f"Next{name}")}
-        if following in ({}, after):
+        next_markers = {
+            name: page[f"Next{name}"] for name in ("KeyMarker", marker) if page.get(f"Next{name}")
+        }
+        if next_markers in ({}, markers):
             raise OSError("the listing was truncated without a marker for the next page")
-        after = following
+        markers = next_markers

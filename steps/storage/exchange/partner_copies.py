@@ -4,7 +4,7 @@ A copy that was refused, or interrupted, is due: the next read of the asset trie
 says so. For object stores the note also holds the digest of the sidecar that was copied last, so that reading an own
 asset asks no network.
 
-If a release asks for the approval of each version, the node names the versions to keep, and `make_approved` copies one
+If a release asks for the approval of each version, the node names the versions to keep, and `write_approved_copies` copies one
 when it is approved. A note beside them names the version that each recipient got last.
 
 The node is told before a copy is made, and keeps a note of it. From this note, `comity node doctor` names the assets
@@ -38,7 +38,7 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.sidecar import decode_sidecar, read_sidecar_salt, replace_sidecar_salt
 from comity.protocol.serialization.identifiers import matches_pattern
 from comity.steps.storage.disk.asset_folder import (
-    NEXT_FOLDER,
+    STAGING_FOLDER,
     AssetFolder,
     find_version_by_digest,
     get_results_folder,
@@ -50,7 +50,7 @@ from comity.steps.storage.disk.locks import delete_staged
 from comity.steps.storage.disk.sealed_files import SealedFile, open_if_sealed
 from comity.steps.storage.exchange.deletion import delete_copies
 from comity.steps.storage.exchange.location import (
-    EVERYBODY,
+    ALL_PARTNERS,
     Exchange,
     FolderExchange,
     acquire_copy_lock,
@@ -61,8 +61,8 @@ from comity.steps.storage.input_asset import decode_base64_sidecar
 from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.formats import as_sentence
 
-NOTE_BYTES_MAX: Final = 64
-_NOTE_ENDING: Final = ".copied"
+MARKER_BYTES_MAX: Final = 64
+_MARKER_SUFFIX: Final = ".copied"
 
 log = logging.getLogger("comity")
 
@@ -95,8 +95,8 @@ class CopyOutcome:
         refused: why some partners, or all, get no copy.
     """
 
-    given: WildcardCopy | None = None
-    refused: Sequence[CodedReason] = ()
+    wildcard: WildcardCopy | None = None
+    refusal_causes: Sequence[CodedReason] = ()
 
 
 NOT_PUBLISHED: Final = CopyOutcome()
@@ -122,8 +122,8 @@ class PartnerCopies:
     asset: str
     pattern: str
     name: str
-    listed: str
-    own: Path
+    asset_copy_name: str
+    source_path: Path
     shared: SharedLocations
     group: bool = False
 
@@ -138,33 +138,37 @@ class PartnerCopies:
         Raises:
             CopyFailedError: a location refuses. The copy is due.
         """
-        local = all(isinstance(exchange, FolderExchange) for exchange in self.shared.locations.values())
-        if not local:
+        all_directories = all(
+            isinstance(exchange, FolderExchange) for exchange in self.shared.locations.values()
+        )
+        if not all_directories:
             self.mark_pending()
         wildcard: WildcardCopy | None = None
         refused: list[CodedReason] = []
-        old: set[OutOfDateVersion] = set()
+        outdated: set[OutOfDateVersion] = set()
         # A file is copied from its place only while it has this sidecar.
-        is_sealed = data is None and open_if_sealed(self.own) is not None
+        is_sealed = data is None and open_if_sealed(self.source_path) is not None
         for member, exchange in self.shared.locations.items():
             # The node is asked under the lock, because another copy may hold it for long.
-            with lock_content_for_copy(self.own, sidecar, data) as content:
+            with lock_content_for_copy(self.source_path, sidecar, data) as content:
                 if content is None:
                     continue
                 self._require_reachable(client, actuation, member)
-                beside, lacking = self._request_release_and_sync_results(
-                    client, actuation, member, sealed=is_sealed, old=old
+                release_sidecar, causes = self._request_release_and_sync_results(
+                    client, actuation, member, sealed=is_sealed, outdated=outdated
                 )
-                refused += lacking
-                if not lacking:
+                refused += causes
+                if not causes:
                     wildcard = wildcard or self._report_publication(client, actuation, exchange)
                     salt = b"" if is_sealed else read_sidecar_salt(sidecar)
-                    self._write_copy(exchange, content, replace_sidecar_salt(beside or sidecar, salt))
+                    self._write_copy(
+                        exchange, content, replace_sidecar_salt(release_sidecar or sidecar, salt)
+                    )
                     self._write_delivery_marker(member, actuation)
-        self._set_marker(b"" if refused else None if local else _hash_sidecar(sidecar))
+        self._set_marker(b"" if refused else None if all_directories else _hash_sidecar(sidecar))
         try:
-            if old:
-                delete_copies(client, self.shared, [self.name], self.own, list(old))
+            if outdated:
+                delete_copies(client, self.shared, [self.name], self.source_path, list(outdated))
         except (FileError, NodeError) as exc:
             log.warning("An out-of-date copy of %s may not have been deleted: %s", self.asset, exc)
         return CopyOutcome(wildcard, refused)
@@ -174,7 +178,7 @@ class PartnerCopies:
         self._set_marker(b"")
 
     def write_approved_copies(
-        self, client: NodeClient, kept: RetainedVersions
+        self, client: NodeClient, retained: RetainedVersions
     ) -> tuple[bool, list[CodedReason]]:
         """Give each recipient the newest approved version. Returns whether a copy was made, and why others were not.
 
@@ -184,34 +188,34 @@ class PartnerCopies:
         copied, refused = False, list[CodedReason]()
         for member, exchange in self.shared.locations.items():
             for actuation, digest in (
-                (approval.version, approval.digest) for approval in kept.approved if approval.to == member
+                (approval.version, approval.digest) for approval in retained.approved if approval.to == member
             ):
                 if has_exact_content(self._get_delivery_marker_path(member), actuation.encode()):
                     break
                 # The node is asked under the lock. So a newer version is either known to it, or is written later.
-                with acquire_copy_lock(self.own):
-                    file = find_version_by_digest(self.own, digest)
-                    gone = (
+                with acquire_copy_lock(self.source_path):
+                    file = find_version_by_digest(self.source_path, digest)
+                    missing_message = (
                         f"the approved version {actuation[:16]} is no longer stored here, so the asset must"
                         " be materialized again"
                     )
-                    lacking: Sequence[CodedReason] = [CodedReason("copy_outdated", message=gone)]
+                    causes: Sequence[CodedReason] = [CodedReason("copy_outdated", message=missing_message)]
                     if file is not None:
                         self._require_reachable(client, actuation, member)
-                        sidecar, lacking = self._request_release_and_sync_results(
+                        sidecar, causes = self._request_release_and_sync_results(
                             client, actuation, member, sealed=isinstance(file, SealedFile)
                         )
-                        if not lacking:
+                        if not causes:
                             self._report_publication(client, actuation, exchange)
                             self._write_copy(exchange, file.content, replace_sidecar_salt(sidecar, file.salt))
                             self._write_delivery_marker(member, actuation)
                             copied = True
                             break
-                refused += lacking
-        if self._list_retained_digests() != set(kept.digests):
+                refused += causes
+        if self._list_retained_digests() != set(retained.digests):
             # The list may be older than a version that a step has just kept, so the node is asked again.
             self._request_release_and_sync_results(
-                client, kept.version, next(iter(self.shared.locations)), copying=False
+                client, retained.version, next(iter(self.shared.locations)), copying=False
             )
         return copied, refused
 
@@ -223,41 +227,41 @@ class PartnerCopies:
         *,
         copying: bool = True,
         sealed: bool = False,
-        old: set[OutOfDateVersion] | None = None,
+        outdated: set[OutOfDateVersion] | None = None,
     ) -> tuple[bytes, Sequence[CodedReason]]:
         """The sidecar for a member's copy of a version, or why the member may not get one. Keeps the results.
 
         Args:
             old: gets the version before, if its copy is to be deleted.
         """
-        before = self._list_retained_digests()
-        answer = _request_release(client, ReleaseRequest(actuation, member, copying, sealed))
-        if answer.old is not None and old is not None:
-            old.add(answer.old)
-        if answer.kept is not None:
+        retained_digests = self._list_retained_digests()
+        response = _request_release(client, ReleaseRequest(actuation, member, copying, sealed))
+        if response.old is not None and outdated is not None:
+            outdated.add(response.old)
+        if response.kept is not None:
             # The key of the newest file lasts longest, so a sealed one replaces a result with the same plaintext.
-            newest = open_if_sealed(self.own)
-            for digest in set(answer.kept) - (before - {newest.digest if newest else ""}):
-                self._get_source_folder().retain_for_approval(self.own, digest)
-            for digest in before.difference(answer.kept):
+            newest = open_if_sealed(self.source_path)
+            for digest in set(response.kept) - (retained_digests - {newest.digest if newest else ""}):
+                self._get_source_folder().retain_for_approval(self.source_path, digest)
+            for digest in retained_digests.difference(response.kept):
                 with contextlib.suppress(OSError):
-                    delete_staged(get_results_folder(self.own) / digest)
-        if answer.allowed:
-            return decode_base64_sidecar(answer.sidecar), ()
-        return b"", answer.causes or [CodedReason("copy_undecided", {"member": member})]
+                    delete_staged(get_results_folder(self.source_path) / digest)
+        if response.allowed:
+            return decode_base64_sidecar(response.sidecar), ()
+        return b"", response.causes or [CodedReason("copy_undecided", {"member": member})]
 
     def _list_retained_digests(self) -> set[str]:
-        return {file.name for file in get_results_folder(self.own).glob("[0-9a-f]" * 64)}
+        return {file.name for file in get_results_folder(self.source_path).glob("[0-9a-f]" * 64)}
 
     def _get_delivery_marker_path(self, member: str) -> Path:
-        return get_results_folder(self.own) / f"{quote(member, safe='')}{_NOTE_ENDING}"
+        return get_results_folder(self.source_path) / f"{quote(member, safe='')}{_MARKER_SUFFIX}"
 
     def _write_delivery_marker(self, member: str, actuation: str) -> None:
-        if get_results_folder(self.own).is_dir():
+        if get_results_folder(self.source_path).is_dir():
             self._get_source_folder().write(self._get_delivery_marker_path(member), actuation.encode())
 
     def _get_source_folder(self) -> AssetFolder:
-        return AssetFolder(self.own.parent, shared=False, group=self.group)
+        return AssetFolder(self.source_path.parent, shared=False, group=self.group)
 
     def _require_reachable(self, client: NodeClient, actuation: str, member: str) -> None:
         """Fail before the node records a copy that cannot be made. A copy that is refused needs no location."""
@@ -286,15 +290,15 @@ class PartnerCopies:
         without this version's sidecar. If this read has put the version in place (`recovered`), a folder without a
         copy and any bucket count too.
         """
-        note = read_file(self._get_marker_path(), NOTE_BYTES_MAX)
-        if note is not None:
-            return note.data != _hash_sidecar(sidecar)
+        marker = read_file(self._get_marker_path(), MARKER_BYTES_MAX)
+        if marker is not None:
+            return marker.data != _hash_sidecar(sidecar)
         for exchange in self.shared.locations.values():
             if isinstance(exchange, FolderExchange):
-                there = exchange.read_sidecar(self.name)
-                if _parse_materialization_id(there) == _parse_materialization_id(sidecar):
+                copy_sidecar = exchange.read_sidecar(self.name)
+                if _parse_materialization_id(copy_sidecar) == _parse_materialization_id(sidecar):
                     continue
-                if there is not None or recovered or exchange.has_copy(self.name):
+                if copy_sidecar is not None or recovered or exchange.has_copy(self.name):
                     return True
             elif recovered:
                 return True
@@ -304,7 +308,10 @@ class PartnerCopies:
         self, client: NodeClient, actuation: str, exchange: Exchange
     ) -> WildcardCopy | None:
         """Tell the node about a copy that is about to be made. Returns the asset if only a wildcard publishes it."""
-        wildcard, copy = self.pattern if "*" in self.pattern else "", exchange.format_location(self.listed)
+        wildcard, copy = (
+            self.pattern if "*" in self.pattern else "",
+            exchange.format_location(self.asset_copy_name),
+        )
         classes: Sequence[str] = ()
         try:
             classes = client.record_publication(
@@ -321,15 +328,15 @@ class PartnerCopies:
         return WildcardCopy(self.asset, wildcard, copy, classes) if wildcard else None
 
     def _get_marker_path(self) -> Path:
-        return self.own.parent / NEXT_FOLDER / f"{self.own.name}{_NOTE_ENDING}"
+        return self.source_path.parent / STAGING_FOLDER / f"{self.source_path.name}{_MARKER_SUFFIX}"
 
-    def _set_marker(self, note: bytes | None) -> None:
+    def _set_marker(self, marker: bytes | None) -> None:
         path = self._get_marker_path()
-        if note is None:
+        if marker is None:
             with contextlib.suppress(OSError):
                 path.unlink()
             return
-        AssetFolder(self.own.parent, shared=False).write(path, note)
+        AssetFolder(self.source_path.parent, shared=False).write(path, marker)
 
 
 def find_publish_pattern(patterns: Sequence[str], name: str) -> str | None:
@@ -339,19 +346,19 @@ def find_publish_pattern(patterns: Sequence[str], name: str) -> str | None:
     return next((pattern for pattern in patterns if matches_pattern(f"*/{pattern}", f"*/{name}")), None)
 
 
-def _request_release(client: NodeClient, form: ReleaseRequest) -> ReleaseResponse:
+def _request_release(client: NodeClient, request: ReleaseRequest) -> ReleaseResponse:
     """Whether a member may get a copy of a version. Without an answer it may not."""
-    member = form.member
+    member = request.member
     try:
-        return client.check_release(form)
+        return client.check_release(request)
     except NodeError as exc:
         if isinstance(exc, NotFoundError) and exc.message == HTTPStatus.NOT_FOUND.phrase:
             # A node of an earlier release has no such path, and says it in these words. Its policy has no releases.
             # Any other 404 allows nothing: a proxy's, or that of a node which does not hold the version.
             return ReleaseResponse(True)
-        who = "all members" if member == EVERYBODY else member
+        recipient = "all members" if member == ALL_PARTNERS else member
         message = (
-            f"no decision could be obtained on releasing it to {who} ({exc}); the next run that reads the"
+            f"no decision could be obtained on releasing it to {recipient} ({exc}); the next run that reads the"
             " asset will try again"
         )
         return ReleaseResponse(
@@ -372,7 +379,7 @@ def _hash_sidecar(sidecar: bytes) -> bytes:
 
 
 def report_refused_copies(
-    client: NodeClient, form: RefusalRequest, copies: Iterable[CopyOutcome]
+    client: NodeClient, request: RefusalRequest, outcomes: Iterable[CopyOutcome]
 ) -> tuple[str, list[CodedReason]]:
     """Tell the node why partners get no copy of an asset. Returns a sentence and the causes; both empty if they do.
 
@@ -380,12 +387,14 @@ def report_refused_copies(
         form: the run, the step and the asset.
     """
     causes = list(
-        {(cause.code, cause.message): cause for copied in copies for cause in copied.refused}.values()
+        {
+            (cause.code, cause.message): cause for outcome in outcomes for cause in outcome.refusal_causes
+        }.values()
     )
     if not causes:
         return "", []
     reasons = "; ".join(cause.message or cause.code for cause in causes)
-    message = f"{form.assets[0]} was materialized, but was not copied to some or all partners: {reasons}"
+    message = f"{request.assets[0]} was materialized, but was not copied to some or all partners: {reasons}"
     with contextlib.suppress(NodeError):
-        client.report_refusal(replace(form, message=message, codes=list_copy_refusal_codes(causes)))
+        client.report_refusal(replace(request, message=message, codes=list_copy_refusal_codes(causes)))
     return message, causes

@@ -17,12 +17,14 @@ from typing import Any, Final, TypeAlias
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.disk.local_paths import parse_local_path
 from comity.steps.storage.exchange.bucket import BucketExchange
-from comity.steps.storage.exchange.location import EVERYBODY, Exchange, FolderExchange
+from comity.steps.storage.exchange.location import ALL_PARTNERS, Exchange, FolderExchange
 
 Locations: TypeAlias = "str | Path | Mapping[str, str | Path]"
 """One location for all partners, or the location of each, by member."""
-_ADDRESS: Final = re.compile(r"(?!file:)([a-z][a-z0-9+.-]+)://([^/]*)(.*)", re.IGNORECASE | re.DOTALL)
-_NO_STORES: Final = frozenset({"memory", "http", "https", "data", "dir", "local", "filecache", "simplecache"})
+_URL_PATTERN: Final = re.compile(r"(?!file:)([a-z][a-z0-9+.-]+)://([^/]*)(.*)", re.IGNORECASE | re.DOTALL)
+_UNSUPPORTED_PROTOCOLS: Final = frozenset(
+    {"memory", "http", "https", "data", "dir", "local", "filecache", "simplecache"}
+)
 """Protocols of `fsspec` that keep nothing for others, or cannot be written."""
 
 
@@ -41,12 +43,12 @@ class SharedLocations:
 
     def get_for_member(self, member: str) -> Exchange:
         """The member's own location, or else the one that all share. Raises: ConfigError: there is neither."""
-        exchange = self.locations.get(member) or self.locations.get(EVERYBODY)
+        exchange = self.locations.get(member) or self.locations.get(ALL_PARTNERS)
         if exchange is None:
-            known = (
+            hint = (
                 f" for {member}. Add one to `exchange`." if self.locations else ". Specify one in `exchange`."
             )
-            raise ConfigError(f"The IO manager has no shared location{known}")
+            raise ConfigError(f"The IO manager has no shared location{hint}")
         return exchange
 
 
@@ -57,22 +59,22 @@ def validate_location(setting: str, value: object) -> str:
         ConfigError: it is neither, or it holds a key.
     """
     text = str(value).strip()
-    address = _ADDRESS.fullmatch(text)
+    address = _URL_PATTERN.fullmatch(text)
     if address is None:
         return parse_local_path(setting, str(value))
-    protocol, place, rest = address[1].lower(), address[2], address[3].rstrip("/")
-    if protocol in _NO_STORES or protocol not in _list_fsspec_protocols():
+    protocol, netloc, rest = address[1].lower(), address[2], address[3].rstrip("/")
+    if protocol in _UNSUPPORTED_PROTOCOLS or protocol not in _list_fsspec_protocols():
         raise ConfigError(
             f"{setting} uses {address[1]}://, which is not a storage protocol that can be shared with"
             " partners. Specify a URL such as s3://BUCKET/FOLDER, or a directory path."
         )
-    if not place or "?" in rest or "::" in rest or ":" in place.rpartition("@")[0]:
+    if not netloc or "?" in rest or "::" in rest or ":" in netloc.rpartition("@")[0]:
         # The rest of an address may hold a password.
         raise ConfigError(
             f"{setting} must be a plain URL of the form {protocol}://BUCKET/FOLDER. Put credentials in"
             " `exchange_options` or in environment variables."
         )
-    return f"{protocol}://{place}{rest}"
+    return f"{protocol}://{netloc}{rest}"
 
 
 def _list_fsspec_protocols() -> frozenset[str]:
@@ -91,8 +93,8 @@ def validate_locations_setting(value: Any, info: Any) -> Any:
     """A validator of pydantic for `exchange`. Variables that are set are looked at now, and again in each run."""
     with contextlib.suppress(_UnsetVariableError):
         parse_shared_locations(value, {}, setting=info.field_name)
-    plain = isinstance(value, (str, Path)) and not hasattr(value, "get_value")
-    return validate_location(info.field_name, value) if plain and str(value) else value
+    is_literal = isinstance(value, (str, Path)) and not hasattr(value, "get_value")
+    return validate_location(info.field_name, value) if is_literal and str(value) else value
 
 
 def parse_shared_locations(
@@ -100,7 +102,7 @@ def parse_shared_locations(
     options: Any = None,
     *,
     setting: str = "exchange",
-    folder: Callable[[str], Path] = Path,
+    resolve_folder: Callable[[str], Path] = Path,
 ) -> SharedLocations:
     """Read the settings.
 
@@ -112,29 +114,31 @@ def parse_shared_locations(
     Raises:
         ConfigError: a location or a member is wrong.
     """
-    plain = _resolve_env_vars(value)
-    places: Mapping[Any, Any] = plain if isinstance(plain, Mapping) else {EVERYBODY: plain} if plain else {}  # pyright: ignore[reportUnknownVariableType]
+    resolved = _resolve_env_vars(value)
+    member_locations: Mapping[Any, Any] = (
+        resolved if isinstance(resolved, Mapping) else {ALL_PARTNERS: resolved} if resolved else {}
+    )  # pyright: ignore[reportUnknownVariableType]
     all_options: Any = _resolve_env_vars(options or {})
     locations: dict[str, Exchange] = {}
-    for member, named in places.items():
-        if member != EVERYBODY and (not isinstance(member, str) or "." not in member or "/" in member):
+    for member, raw_location in member_locations.items():
+        if member != ALL_PARTNERS and (not isinstance(member, str) or "." not in member or "/" in member):
             raise ConfigError(
                 f"{setting}: {member!r} is not a valid member name. Use a mapping such as"
                 " {'clinic-south.example': 's3://...'}."
             )
-        where = validate_location(setting, named)
-        if "://" in where:
-            locations[member] = BucketExchange(where, _merge_location_options(where, all_options))
+        address = validate_location(setting, raw_location)
+        if "://" in address:
+            locations[member] = BucketExchange(address, _merge_location_options(address, all_options))
         else:
-            locations[member] = FolderExchange(folder(where))
+            locations[member] = FolderExchange(resolve_folder(address))
     return SharedLocations(locations)
 
 
 def _merge_location_options(address: str, options: Mapping[str, Any]) -> dict[str, Any]:
     common = {name: value for name, value in options.items() if "://" not in name}
-    for name, own in options.items():
+    for name, overrides in options.items():
         if name.rstrip("/") == address:
-            common |= own
+            common |= overrides
     return common
 
 

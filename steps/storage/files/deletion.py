@@ -9,7 +9,7 @@ from pathlib import Path
 from comity.node.client import NodeClient
 from comity.node.client.governance_schemas import DeletionRequest, OutOfDateVersion
 from comity.steps.storage.disk.asset_folder import (
-    NEXT_FOLDER,
+    STAGING_FOLDER,
     VERSIONS_FOLDER,
     get_results_folder,
     get_sidecar_path,
@@ -38,7 +38,7 @@ class OutOfDateFiles:
     version: OutOfDateVersion
     paths: list[Path] = field(default_factory=list[Path])
     results: list[Path] = field(default_factory=list[Path])
-    doubt: str = ""
+    skip_reason: str = ""
 
     def list_locations(self) -> list[str]:
         return [str(path) for path in (*self.paths, *self.results)]
@@ -50,16 +50,16 @@ class OutOfDateFiles:
             FileError: the disk refuses.
             NodeError: the node does not answer.
         """
-        files = 0
+        deleted_count = 0
         try:
             for path in (*self.results, *self.paths):
-                files += self._unlink_if_unchanged(path, path)
-            client.record_deletion(DeletionRequest(self.version.actuation, "store", files))
+                deleted_count += self._unlink_if_unchanged(path, path)
+            client.record_deletion(DeletionRequest(self.version.actuation, "store", deleted_count))
             for path in self.paths:
                 self._unlink_if_unchanged(path, get_sidecar_path(path))
         except OSError as exc:
             raise FileError(f"Cannot delete {exc.filename}: {exc.strerror}") from exc
-        return files
+        return deleted_count
 
     def _unlink_if_unchanged(self, path: Path, file: Path) -> bool:
         """Delete one file, unless a writer has put another version at `path` since the list was made."""
@@ -67,8 +67,8 @@ class OutOfDateFiles:
             is_same = path in self.results or _read_version_key(path) == get_version_key(self.version)
             if not is_same or not file.is_file():
                 return False
-            if path not in self.results and (doubt := _explain_stale_sidecar(path, self)):
-                raise FileError(doubt)
+            if path not in self.results and (skip_reason := _explain_stale_sidecar(path, self)):
+                raise FileError(skip_reason)
             file.unlink()
             get_salt_path(file).unlink(missing_ok=True)
             flush_folder(file.parent)
@@ -80,7 +80,7 @@ def get_version_key(version: OutOfDateVersion) -> VersionKey:
 
 
 def find_out_of_date_files(
-    root: Path, old: Mapping[VersionKey, OutOfDateVersion], waiting: Collection[tuple[str, str, str]]
+    root: Path, outdated: Mapping[VersionKey, OutOfDateVersion], retained: Collection[tuple[str, str, str]]
 ) -> list[OutOfDateFiles]:
     """The old versions of those partitions that a folder has files of. A version may have no file left.
 
@@ -90,40 +90,44 @@ def find_out_of_date_files(
     Raises:
         FileError: a folder cannot be listed.
     """
-    of_slot: dict[tuple[str, str], list[OutOfDateFiles]] = {}
-    for version in sorted(old.values(), key=get_version_key):
-        of_slot.setdefault(get_version_key(version)[:2], []).append(OutOfDateFiles(version))
+    by_partition: dict[tuple[str, str], list[OutOfDateFiles]] = {}
+    for version in sorted(outdated.values(), key=get_version_key):
+        by_partition.setdefault(get_version_key(version)[:2], []).append(OutOfDateFiles(version))
     seen: set[tuple[str, str]] = set()
     for path in iter_files_with_sidecars(root):
         key = _read_version_key(path)
         if key is None:
             continue
-        for files in of_slot.get(key[:2], ()):
+        for files in by_partition.get(key[:2], ()):
             seen.add(get_version_key(files.version)[:2])
             if key == get_version_key(files.version):
                 files.paths.append(path)
-            files.doubt = files.doubt or _explain_stale_sidecar(path, files)
+            files.skip_reason = files.skip_reason or _explain_stale_sidecar(path, files)
             result = get_results_folder(path) / files.version.digest
             if (
                 result.is_file()
-                and (*get_version_key(files.version)[:2], files.version.digest) not in waiting
+                and (*get_version_key(files.version)[:2], files.version.digest) not in retained
             ):
                 files.results.append(result)
-    return [files for slot in sorted(seen) for files in of_slot[slot]]
+    return [files for slot in sorted(seen) for files in by_partition[slot]]
 
 
 def _read_version_key(path: Path) -> VersionKey | None:
-    actuation = read_materialization_record(path)
-    return (actuation.asset, actuation.partition, actuation.generation) if actuation is not None else None
+    materialization = read_materialization_record(path)
+    return (
+        (materialization.asset, materialization.partition, materialization.generation)
+        if materialization is not None
+        else None
+    )
 
 
 def _is_current_file(path: Path) -> bool:
-    return path.parent.name not in (NEXT_FOLDER, VERSIONS_FOLDER)
+    return path.parent.name not in (STAGING_FOLDER, VERSIONS_FOLDER)
 
 
-def _explain_stale_sidecar(path: Path, old: OutOfDateFiles) -> str:
+def _explain_stale_sidecar(path: Path, outdated: OutOfDateFiles) -> str:
     """Why the sidecar of a file in place may be stale: a write without a record, or a staged one. Otherwise empty."""
-    if path in old.paths and _is_current_file(path) and old.version.may_be_replaced:
+    if path in outdated.paths and _is_current_file(path) and outdated.version.may_be_replaced:
         return (
             f"{path} may have been overwritten without a record, either in audit mode or while no policy"
             " covered it."

@@ -28,15 +28,19 @@ from comity.steps.tables.formats import build_unwritable_error
 class NamedTableStorage(FilesStorage):
     """A table in a file whose name does not follow from its asset."""
 
-    in_parts: ClassVar[bool] = False
+    streams_large_files: ClassVar[bool] = False
     name: str
 
-    def with_isolated_storage(self, way: str) -> Self:
-        return replace(self, place=self.place.get_isolated_folder(way)) if is_isolated_folder(way) else self
+    def with_isolated_storage(self, folder: str) -> Self:
+        return (
+            replace(self, asset_folder=self.asset_folder.get_isolated_folder(folder))
+            if is_isolated_folder(folder)
+            else self
+        )
 
     def get_path(self, slot: AssetPartition) -> Path:
         del slot
-        return self.place.root / self.name
+        return self.asset_folder.root / self.name
 
     def _prepare_write_path(self, slot: AssetPartition) -> Path:
         return self.get_path(slot)
@@ -84,8 +88,8 @@ class NamedFileStore(Files):
 
     makes_copies: ClassVar[bool] = False
     name: str
-    bytes_of: str = ""
-    narrows: bool | None = None
+    raw_media_type: str = ""
+    restricts_written: bool | None = None
 
     @property
     def file(self) -> Path:
@@ -93,16 +97,20 @@ class NamedFileStore(Files):
 
     def get_file_for_mode(self, way: str) -> Path:
         """The path of the file in a preview, or in a way that keeps results apart; otherwise the file itself."""
-        return self.primary_storage.with_isolated_storage(way).place.root / self.name
+        return self.primary_storage.with_isolated_storage(way).asset_folder.root / self.name
 
     @property
     def primary_storage(self) -> FilesStorage:
-        place = AssetFolder(Path(self.base), shared=False, versions=self.versions)
-        if self.bytes_of:
+        asset_folder = AssetFolder(Path(self.base), shared=False, versions=self.versions)
+        if self.raw_media_type:
             return NamedBytesStorage(
-                place, self.file_format, self.narrows, name=self.name, media_type=self.bytes_of
+                asset_folder,
+                self.file_format,
+                self.restricts_written,
+                name=self.name,
+                media_type=self.raw_media_type,
             )
-        return NamedTableStorage(place, self.file_format, self.narrows, name=self.name)
+        return NamedTableStorage(asset_folder, self.file_format, self.restricts_written, name=self.name)
 
     def get_own_asset(self, name: str, path: Sequence[str]) -> StoredAsset:
         # The next writer says how many versions are kept. A reader deletes none.

@@ -22,8 +22,8 @@ from comity.protocol.exchange.sidecar import decode_sidecar, read_sidecar_salt, 
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.storage.disk.asset_folder import (
     INTERMEDIATE_FOLDER,
-    NEXT_FOLDER,
     RESULTS_FOLDER,
+    STAGING_FOLDER,
     VERSIONS_FOLDER,
     AssetFolder,
     get_results_folder,
@@ -48,10 +48,10 @@ from comity.steps.storage.exchange.settings import validate_location
 from comity.steps.storage.generations import parse_materialization_record
 from comity.steps.storage.interfaces import FileError
 
-_BESIDE: Final = (VERSIONS_FOLDER, NEXT_FOLDER, RESULTS_FOLDER)
+_AUXILIARY_FOLDERS: Final = (VERSIONS_FOLDER, STAGING_FOLDER, RESULTS_FOLDER)
 """Folders whose files belong to a file above them."""
 
-_PICKLE_BYTES: Final = 256
+_PICKLE_HEADER_BYTES: Final = 256
 """A sealed value begins within these first bytes of its pickle."""
 
 ProgressCallback = Callable[[str, int, int], object]
@@ -73,69 +73,71 @@ class InPlaceSealer:
     client: NodeClient
     member: str
     secret: bytes = field(repr=False)
-    done: SealingResult = field(default_factory=SealingResult)
+    result: SealingResult = field(default_factory=SealingResult)
 
-    def seal(self, place: str, on_progress: ProgressCallback) -> SealingResult:
+    def seal(self, target: str, on_progress: ProgressCallback) -> SealingResult:
         """Seal a folder or a bucket.
 
         Raises:
             ConfigError: there is no such place.
             NodeError: the node does not answer.
         """
-        where = validate_location("The location", place)
-        bucket = BucketExchange(where) if "://" in where else None
+        address = validate_location("The location", target)
+        bucket = BucketExchange(address) if "://" in address else None
         names = list(
             bucket.iter_copy_names()
             if bucket
-            else map(str, iter_files_with_sidecars(_require_directory(where), _BESIDE))
+            else map(str, iter_files_with_sidecars(_require_directory(address), _AUXILIARY_FOLDERS))
         )
         for number, name in enumerate(names):
             on_progress("sealing", number, len(names))
-            with _collect_file_errors(self.done):
+            with _collect_file_errors(self.result):
                 self._seal_bucket_copy(bucket, name) if bucket else self._seal_partition_files(Path(name))
-        if bucket is None and self.done.changed + self.done.already:
-            with _collect_file_errors(self.done):
-                _require_no_plaintext_intermediates(Path(where))
-        return self.done
+        if bucket is None and self.result.changed + self.result.already:
+            with _collect_file_errors(self.result):
+                _require_no_plaintext_intermediates(Path(address))
+        return self.result
 
     def _find_version_to_seal(
-        self, where: str, sidecars: list[bytes], *, is_clear: bool
+        self, address: str, sidecars: list[bytes], *, is_unencrypted: bool
     ) -> MaterializationRecord | None:
         """A version among some of one partition that a policy seals; None if there is none."""
         bodies: dict[str, MaterializationRecord] = {}
         for sidecar in sidecars:
             if record := parse_materialization_record(sidecar):
                 bodies[decode_sidecar(sidecar).actuation.hex()] = record[1]
-        own = [
+        own_versions = [
             version for version, body in bodies.items() if AssetName.from_id(body.asset).member == self.member
         ]
-        known = self.client.find_sealed_versions(own)
-        if is_clear and own and known.unknown == own:
+        response = self.client.find_sealed_versions(own_versions)
+        if is_unencrypted and own_versions and response.unknown == own_versions:
             raise FileError(
-                f"{where} is unencrypted, and the node has no record of it. Materialize the asset again."
+                f"{address} is unencrypted, and the node has no record of it. Materialize the asset again."
             )
-        return next((bodies[version] for version in known.versions), None)
+        return next((bodies[version] for version in response.versions), None)
 
     def _seal_partition_files(self, path: Path) -> None:
         sidecars = [read_sidecar(file) or b"" for file in (path, *list_earlier_versions(path))]
         if (
-            actuation := self._find_version_to_seal(str(path), sidecars, is_clear=_is_unencrypted(path))
+            materialization := self._find_version_to_seal(
+                str(path), sidecars, is_unencrypted=_is_unencrypted(path)
+            )
         ) is None:
             return
         with lock_folder(path.parent):
             recorded = read_materialization_record(path)
             results = get_results_folder(path).glob("[0-9a-f]" * 64)
             for file in (path, *list_earlier_versions(path), *results, *list_staged_files(path)):
-                with _collect_file_errors(self.done):
-                    self._seal_file(file, actuation, recorded if file == path else None)
+                with _collect_file_errors(self.result):
+                    self._seal_file(file, materialization, recorded if file == path else None)
 
     def _seal_file(
-        self, path: Path, actuation: MaterializationRecord, recorded: MaterializationRecord | None
+        self, path: Path, materialization: MaterializationRecord, recorded: MaterializationRecord | None
     ) -> None:
         if open_if_sealed(path) is not None:
-            self.done.already += 1
+            self.result.already += 1
         elif os.path.lexists(path):
-            before = path.lstat()
+            original_stat = path.lstat()
             if not isinstance(file := read_version_into_memory(path), InMemoryFile):
                 return
             if recorded is not None and recorded.content.digest.hex() != file.digest:
@@ -144,118 +146,123 @@ class InPlaceSealer:
                     f"{path} is unencrypted and does not match the recorded version. Materialize the asset"
                     " again."
                 )
-            _replace_if_unchanged(path, before, _seal_and_verify(file, actuation, self.secret))
-            self.done.changed += 1
+            _replace_if_unchanged(path, original_stat, _seal_and_verify(file, materialization, self.secret))
+            self.result.changed += 1
         else:
             return
         # The salt is removed only now, when the ciphertext has it.
         AssetFolder(path.parent, shared=False).save_salt(path, b"")
 
     def _seal_bucket_copy(self, bucket: BucketExchange, name: str) -> None:
-        actuation = self._find_version_to_seal(
-            bucket.format_location(name), [bucket.read_sidecar(name) or b""], is_clear=False
+        materialization = self._find_version_to_seal(
+            bucket.format_location(name), [bucket.read_sidecar(name) or b""], is_unencrypted=False
         )
-        file, sidecar = (bucket.read(name, FILE_BYTES_MAX) if actuation is not None else None) or (None, b"")
+        file, sidecar = (bucket.read(name, FILE_BYTES_MAX) if materialization is not None else None) or (
+            None,
+            b"",
+        )
         if isinstance(file, SealedFile):
-            self.done.already += 1
+            self.result.already += 1
             if read_sidecar_salt(sidecar) and bucket.read_sidecar(name) == sidecar:
                 # A command was killed between the bytes and their sidecar.
                 bucket.write(name, file.content, replace_sidecar_salt(sidecar, b""))
-            bucket.delete_earlier_versions(name, file.digest, unless_first=MAGIC)
-        elif file is not None and actuation is not None:
-            sealed = _seal_and_verify(file, actuation, self.secret)
+            bucket.delete_earlier_versions(name, file.digest, unless_prefix=MAGIC)
+        elif file is not None and materialization is not None:
+            sealed = _seal_and_verify(file, materialization, self.secret)
             if bucket.read_sidecar(name) != sidecar:
                 raise FileError(
                     f"{bucket.format_location(name)} was replaced while the command was running. Run the command again."
                 )
             # This also deletes the bytes of the version before.
             bucket.write(name, sealed, replace_sidecar_salt(sidecar, b""))
-            self.done.changed += 1
-            bucket.delete_earlier_versions(name, file.digest, unless_first=MAGIC)
+            self.result.changed += 1
+            bucket.delete_earlier_versions(name, file.digest, unless_prefix=MAGIC)
 
 
 @contextmanager
-def _collect_file_errors(done: SealingResult) -> Generator[None]:
+def _collect_file_errors(result: SealingResult) -> Generator[None]:
     """A file that cannot be changed holds up no other."""
     try:
         yield
     except (FileError, OSError) as exc:
-        done.problems.append(str(exc))
+        result.problems.append(str(exc))
 
 
-def _is_unencrypted(path: Path, within: int = len(MAGIC)) -> bool:
+def _is_unencrypted(path: Path, header_bytes: int = len(MAGIC)) -> bool:
     """Whether a file exists, and has no sealed content that begins within its first bytes."""
     if not path.is_file():
         return False
     with path.open("rb") as file:
-        return MAGIC not in file.read(within)
+        return MAGIC not in file.read(header_bytes)
 
 
 def _require_no_plaintext_intermediates(root: Path) -> None:
     """Raises: FileError: graphs have left values in clear. Nothing says of which assets these are."""
     folder = root / INTERMEDIATE_FOLDER
-    if folder.is_dir() and any(_is_unencrypted(file, _PICKLE_BYTES) for file in iter_files(folder)):
+    if folder.is_dir() and any(_is_unencrypted(file, _PICKLE_HEADER_BYTES) for file in iter_files(folder)):
         raise FileError(
             f"{folder} contains unencrypted intermediate op outputs, which may include sealed data. Delete"
             " it while no run is in progress."
         )
 
 
-def _require_directory(where: str) -> Path:
-    if not Path(where).is_dir():
+def _require_directory(address: str) -> Path:
+    if not Path(address).is_dir():
         raise ConfigError(
-            f"{where} is not a directory. Specify your store's `base` directory or an exchange location."
+            f"{address} is not a directory. Specify your store's `base` directory or an exchange location."
         )
-    return Path(where)
+    return Path(address)
 
 
-def _seal_and_verify(file: InMemoryFile, actuation: MaterializationRecord, secret: bytes) -> bytes:
+def _seal_and_verify(file: InMemoryFile, materialization: MaterializationRecord, secret: bytes) -> bytes:
     """A file in its sealed form, which was opened once: it is about to replace the only plaintext."""
     heading = SealedFileHeader(
-        actuation.asset, compute_secret_id(secret) + bytes.fromhex(file.digest), actuation.partition
+        materialization.asset,
+        compute_secret_id(secret) + bytes.fromhex(file.digest),
+        materialization.partition,
     )
     sealed = io.BytesIO()
     create_sealing_writer(file.data, file.digest, heading, heading.derive_key(secret), file.salt)(sealed)
-    again = parse_sealed_file(file.path, sealed.getvalue())
-    if again is None or again.decrypt(heading.derive_key(secret)).data != file.data:
+    reparsed = parse_sealed_file(file.path, sealed.getvalue())
+    if reparsed is None or reparsed.decrypt(heading.derive_key(secret)).data != file.data:
         raise FileError(
             f"{file.path} was left unchanged, because a test decryption of its sealed version failed."
         )
     return sealed.getvalue()
 
 
-def _replace_if_unchanged(path: Path, before: os.stat_result, data: bytes) -> None:
+def _replace_if_unchanged(path: Path, original_stat: os.stat_result, data: bytes) -> None:
     """Replace a file, unless a writer has replaced it meanwhile. Writers of copies take no lock that others see."""
 
     def write(file: BinaryIO) -> None:
         file.write(data)
         file.flush()
         os.fsync(file.fileno())
-        if not os.path.samestat(before, path.lstat()):
+        if not os.path.samestat(original_stat, path.lstat()):
             raise FileError(f"{path} was replaced while the command was running. Run the command again.")
 
-    partial = path.with_name(f".{before.st_ino:x}.partial")
+    partial = path.with_name(f".{original_stat.st_ino:x}.partial")
     # A command that was killed may have left it.
     partial.unlink(missing_ok=True)
-    AssetFolder(path.parent, shared=False).write(path, write, through=partial)
+    AssetFolder(path.parent, shared=False).write(path, write, temp_path=partial)
 
 
-def unseal(place: str, secrets: Mapping[bytes, bytes], on_progress: ProgressCallback) -> SealingResult:
+def unseal(target: str, secrets: Mapping[bytes, bytes], on_progress: ProgressCallback) -> SealingResult:
     """Replace each sealed file below a folder by its plaintext. It needs no node, and no sidecar.
 
     Raises:
         ConfigError: there is no such folder.
     """
-    done = SealingResult()
+    result = SealingResult()
     paths = [
         path
-        for path in iter_files(_require_directory(place))
+        for path in iter_files(_require_directory(target))
         if not path.name.endswith((".part", ".partial"))
     ]
     for number, path in enumerate(paths):
         on_progress("unsealing", number, len(paths))
-        with _collect_file_errors(done), lock_folder(path.parent):
-            before = path.lstat()
+        with _collect_file_errors(result), lock_folder(path.parent):
+            original_stat = path.lstat()
             if (file := open_if_sealed(path)) is None:
                 continue
             if (secret := secrets.get(file.heading.secret_id)) is None:
@@ -264,13 +271,15 @@ def unseal(place: str, secrets: Mapping[bytes, bytes], on_progress: ProgressCall
                     f" {file.heading.secret_id.hex()}, which is not available. Either it is a partner's file,"
                     " or that secret is only in a newer backup."
                 )
-            if (member := AssetName.from_id(file.heading.asset).member) in path.relative_to(place).parts[:-1]:
+            if (member := AssetName.from_id(file.heading.asset).member) in path.relative_to(target).parts[
+                :-1
+            ]:
                 raise FileError(
                     f"{path} is a copy for partners, who could read it without a permit once it is unsealed."
                     f" If that is what you want, run the command on its {member} directory."
                 )
-            plain = file.decrypt(file.heading.derive_key(secret))
-            AssetFolder(path.parent, shared=False).save_salt(path, plain.salt)
-            _replace_if_unchanged(path, before, plain.data)
-            done.changed += 1
-    return done
+            plaintext = file.decrypt(file.heading.derive_key(secret))
+            AssetFolder(path.parent, shared=False).save_salt(path, plaintext.salt)
+            _replace_if_unchanged(path, original_stat, plaintext.data)
+            result.changed += 1
+    return result

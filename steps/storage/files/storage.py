@@ -34,7 +34,7 @@ from comity.steps.enforcement.obligations import (
 from comity.steps.storage.dataset_names import build_file_dataset_name
 from comity.steps.storage.declared_columns import DeclaredColumns, validate_declared_columns
 from comity.steps.storage.disk.asset_folder import (
-    NEXT_MAX,
+    STAGED_VERSIONS_MAX,
     AssetFolder,
     has_exact_content,
     has_writer_exited,
@@ -64,8 +64,8 @@ from comity.steps.storage.disk.sealed_files import (
 )
 from comity.steps.storage.generations import parse_materialization_record
 from comity.steps.storage.interfaces import (
-    NO_KEY,
-    TOGETHER_BYTES,
+    BATCH_BYTES,
+    KEY_UNAVAILABLE_MESSAGE,
     AssetPartition,
     FileError,
     FileMissingError,
@@ -100,8 +100,8 @@ class PreparedFile:
 
     data: bytes
     adopted: bool = False
-    beyond: UnwritableError | None = None
-    parts: ContentWriter | None = None
+    permit_violation: UnwritableError | None = None
+    stream_writer: ContentWriter | None = None
     restricted: RestrictedTable | None = None
     sealed: tuple[SealedFileHeader, bytes] | None = field(default=None, repr=False)
     salt: bytes = field(default=b"", repr=False)
@@ -113,7 +113,7 @@ class PreparedFile:
 
     @property
     def size(self) -> int:
-        return len(self.data) if self.parts is None else TOGETHER_BYTES
+        return len(self.data) if self.stream_writer is None else BATCH_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,12 +125,12 @@ class StagedFile:
     """
 
     path: Path
-    beside: Path
+    staging_path: Path
     prepared: PreparedFile
     digest: str
     lock: WriterLock = field(repr=False, compare=False)
     large: LargeFile | None = None
-    ciphertext: tuple[int, int, int] | None = None
+    ciphertext_stat: tuple[int, int, int] | None = None
 
     @property
     def seal(self) -> bytes:
@@ -150,19 +150,19 @@ class StagedFile:
             UnwritableError: somebody has.
             FileError: the file cannot be read.
         """
-        if self.ciphertext is not None:
-            stands = _read_stat_signature(self.beside) == self.ciphertext
+        if self.ciphertext_stat is not None:
+            is_unchanged = _read_stat_signature(self.staging_path) == self.ciphertext_stat
         else:
-            stands = (
-                has_exact_content(self.beside, self.prepared.data)
+            is_unchanged = (
+                has_exact_content(self.staging_path, self.prepared.data)
                 if self.large is None
                 else self.large.is_unchanged
             )
-        if not stands:
+        if not is_unchanged:
             raise build_unwritable_error(
                 "staged_bytes_changed", "The staged data was modified after it was written."
             )
-        if self.ciphertext is None and self.prepared.data.startswith(MAGIC):
+        if self.ciphertext_stat is None and self.prepared.data.startswith(MAGIC):
             raise build_unwritable_error(
                 "not_a_table",
                 "The output is itself a sealed file, which readers would mistake for a different version. A"
@@ -180,35 +180,41 @@ def _read_stat_signature(path: Path) -> tuple[int, int, int]:
 class FormattedFile:
     """A file with its format.
 
-    `is_left`: the file is staged, and its writer had ended before it was read. `opened`: the plaintext of a sealed
+    `is_abandoned`: the file is staged, and its writer had ended before it was read. `opened`: the plaintext of a sealed
     file. `file` stays sealed, so that no copy of it is in clear.
     """
 
     file: VersionFile
-    form: FileFormat
-    is_left: bool = False
-    opened: InMemoryFile | None = None
+    file_format: FileFormat
+    is_abandoned: bool = False
+    decrypted: InMemoryFile | None = None
 
     @property
     def plaintext(self) -> InMemoryFile | LargeFile:
         """The file for a parser. Raises: FileError: it is sealed, and was not opened."""
         if not isinstance(self.file, SealedFile):
             return self.file
-        if self.opened is None:
-            raise FileError(f"{self.file.path} {NO_KEY}")
-        return self.opened
+        if self.decrypted is None:
+            raise FileError(f"{self.file.path} {KEY_UNAVAILABLE_MESSAGE}")
+        return self.decrypted
 
-    def as_version(self, where: str, sidecar: bytes) -> StoredVersion[FormattedFile]:
+    def as_version(self, location: str, sidecar: bytes) -> StoredVersion[FormattedFile]:
         # A writer may have replaced the sidecar since the file was read. A copy must not get that version's salt.
         file, sidecar = self.file, replace_sidecar_salt(sidecar, self.file.salt)
         version: StoredVersion[FormattedFile] = StoredVersion(
-            self, file.digest, file.size, where, sidecar, MEDIA_TYPES[self.form], salted=bool(file.salt)
+            self,
+            file.digest,
+            file.size,
+            location,
+            sidecar,
+            MEDIA_TYPES[self.file_format],
+            salted=bool(file.salt),
         )
         if not isinstance(file, SealedFile):
             return version
 
         def decrypt(key: bytes) -> FormattedFile:
-            return replace(self, opened=file.decrypt(key))
+            return replace(self, decrypted=file.decrypt(key))
 
         return replace(version, sealed=(file.heading, decrypt))
 
@@ -221,23 +227,23 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     the permit replaces values or has a condition.
     """
 
-    place: AssetFolder
-    form: FileFormat
-    narrows: bool | None = None
+    asset_folder: AssetFolder
+    file_format: FileFormat
+    restricts_written: bool | None = None
 
-    in_parts: ClassVar[bool] = True
+    streams_large_files: ClassVar[bool] = True
     """Whether large files are written and verified in parts."""
 
-    def with_isolated_storage(self, way: str) -> Self:
-        return replace(self, place=self.place.get_isolated_folder(way))
+    def with_isolated_storage(self, folder: str) -> Self:
+        return replace(self, asset_folder=self.asset_folder.get_isolated_folder(folder))
 
     def get_path(self, slot: AssetPartition) -> Path:
-        """The file of a slot. Raises as `AssetFolder.path`."""
-        return self.place.resolve_path(slot.path, slot.partition, self.form)
+        """The file of a slot. Raises as `AssetFolder.resolve_path`."""
+        return self.asset_folder.resolve_path(slot.path, slot.partition, self.file_format)
 
     def _prepare_write_path(self, slot: AssetPartition) -> Path:
         """Return the file to write a slot to. Raises `FileError` if that would overwrite another slot."""
-        self.place.prepare_partition(slot.path, slot.partition)
+        self.asset_folder.prepare_partition(slot.path, slot.partition)
         path = self.get_path(slot)
         require_no_alias(path, slot.name, slot.partition)
         return path
@@ -245,7 +251,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     def get_dataset_name(self, slot: AssetPartition) -> DatasetLocation | None:
         """The file of an asset, or the folder of its partitions."""
         return build_file_dataset_name(
-            self.place.root.joinpath(*slot.path) if slot.partition else self.get_path(slot)
+            self.asset_folder.root.joinpath(*slot.path) if slot.partition else self.get_path(slot)
         )
 
     def require_valid_names(self, *slots: AssetPartition) -> None:
@@ -257,39 +263,39 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         from comity.steps.tables.batches import collect_table, to_batches_if_large
         from comity.steps.tables.parquet_batches import write_large_parquet
 
-        if self.form == "parquet" and (large := to_batches_if_large(table)) is not None:
-            return PreparedFile(b"", parts=partial(write_large_parquet, large))
-        return PreparedFile(serialize_table(collect_table(table), self.form))
+        if self.file_format == "parquet" and (large := to_batches_if_large(table)) is not None:
+            return PreparedFile(b"", stream_writer=partial(write_large_parquet, large))
+        return PreparedFile(serialize_table(collect_table(table), self.file_format))
 
     def import_written_table(
         self, written: WrittenFile, permitted: PermittedOutput | None = None
     ) -> PreparedFile:
         path = Path(written.path)
-        large = open_if_large(path) if self.form == "parquet" and self.in_parts else None
+        large = open_if_large(path) if self.file_format == "parquet" and self.streams_large_files else None
         if large is not None:
-            whole = PreparedFile(b"", adopted=True, parts=create_copy_writer(large))
+            unrestricted = PreparedFile(b"", adopted=True, stream_writer=create_copy_writer(large))
         elif (file := read_file(path)) is not None:
-            whole = PreparedFile(file.data, adopted=True)
+            unrestricted = PreparedFile(file.data, adopted=True)
         else:
             raise FileError(
                 f"{path} does not exist. A function that returns this path must write the file first."
             )
         try:
-            if self.form == "csv":
+            if self.file_format == "csv":
                 from comity.steps.tables.csv_normalization import normalize_csv
 
-                whole = replace(whole, data=normalize_csv(whole.data, written))
+                unrestricted = replace(unrestricted, data=normalize_csv(unrestricted.data, written))
             if permitted is not None and (
-                is_withholding_data(permitted) or (self.narrows and permitted.columns)
+                is_withholding_data(permitted) or (self.restricts_written and permitted.columns)
             ):
-                return self._enforce_permit(whole, large, permitted)
+                return self._enforce_permit(unrestricted, large, permitted)
         except UnwritableError as exc:
             # Stage the file unchanged, so that the record of the discarded version names the bytes that the work wrote.
-            return replace(whole, beyond=exc)
-        return whole
+            return replace(unrestricted, permit_violation=exc)
+        return unrestricted
 
     def _enforce_permit(
-        self, whole: PreparedFile, large: OpenFile | None, permitted: PermittedOutput
+        self, unrestricted: PreparedFile, large: OpenFile | None, permitted: PermittedOutput
     ) -> PreparedFile:
         """A written file as it is, if it is within its permit; otherwise its permitted part.
 
@@ -298,7 +304,10 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         """
         from comity.steps.enforcement.restriction import restrict_table
 
-        cells, is_csv = read_written_cells(large or whole.data, self.form), self.form == "csv"
+        cells, is_csv = (
+            read_written_cells(large or unrestricted.data, self.file_format),
+            self.file_format == "csv",
+        )
         try:
             require_within_permit(
                 wrap_arrow_table(cells, "written")
@@ -307,12 +316,14 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
                 permitted,
             )
         except UnwritableError:
-            if not (has_value_obligations(permitted) if self.narrows is None else self.narrows):
+            if not (
+                has_value_obligations(permitted) if self.restricts_written is None else self.restricts_written
+            ):
                 raise
-            kept = restrict_table(cells, permitted)
-            return replace(self.prepare(kept.table), restricted=kept)
+            restriction = restrict_table(cells, permitted)
+            return replace(self.prepare(restriction.table), restricted=restriction)
         if is_csv or not is_withholding_data(permitted):
-            return whole
+            return unrestricted
         # Metadata, unused categories and the bytes between pages may hold withheld data. No check sees these parts.
         return self.prepare(restrict_table(cells, with_obligations_satisfied(permitted)).table)
 
@@ -325,36 +336,42 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     def stage(self, slot: AssetPartition, prepared: PreparedFile) -> StagedFile:
         path, data, salt = self._prepare_write_path(slot), prepared.data, prepared.salt
         # First put an earlier recorded version in place, if its writer did not. It is the version before this one.
-        self.place.commit_pending(path)
+        self.asset_folder.commit_pending(path)
         if prepared.sealed is not None:
             return self._stage_sealed(path, prepared, *prepared.sealed)
-        if prepared.parts is not None:
-            beside, lock, large = self._stage_large_file(path, prepared.parts, salt)
-            return StagedFile(path, beside, prepared, large.digest, lock, large)
-        with ThreadPoolExecutor(max_workers=1) as beside_the_disk:
-            hashing = beside_the_disk.submit(hashlib.sha256, data)
-            beside, lock = self.place.stage(path, data, salt)
+        if prepared.stream_writer is not None:
+            staging_path, lock, large = self._stage_large_file(path, prepared.stream_writer, salt)
+            return StagedFile(path, staging_path, prepared, large.digest, lock, large)
+        with ThreadPoolExecutor(max_workers=1) as executor:
+            hashing = executor.submit(hashlib.sha256, data)
+            staging_path, lock = self.asset_folder.stage(path, data, salt)
             return StagedFile(
-                path, beside, prepared, compute_salted_digest(hashing.result().hexdigest(), salt), lock
+                path, staging_path, prepared, compute_salted_digest(hashing.result().hexdigest(), salt), lock
             )
 
     def _stage_sealed(
         self, path: Path, prepared: PreparedFile, heading: SealedFileHeader, key: bytes
     ) -> StagedFile:
         """Stage a file sealed. Its plaintext stays in memory, where `verify` reads it."""
-        plain = PlaintextBuffer(path, prepared.data)
-        with HashingWriter(plain) as hashing:
-            if prepared.parts is not None:
-                prepared.parts(cast("BinaryIO", hashing))
-        data = plain.getvalue()
+        plaintext = PlaintextBuffer(path, prepared.data)
+        with HashingWriter(plaintext) as hashing:
+            if prepared.stream_writer is not None:
+                prepared.stream_writer(cast("BinaryIO", hashing))
+        data = plaintext.getvalue()
         require_sealable_size(path, len(data))
-        digest = hashing.digest if prepared.parts is not None else hashlib.sha256(data).hexdigest()
+        digest = hashing.digest if prepared.stream_writer is not None else hashlib.sha256(data).hexdigest()
         digest = compute_salted_digest(digest, prepared.salt)
-        beside, lock = self.place.stage(
+        staging_path, lock = self.asset_folder.stage(
             path, create_sealing_writer(data, digest, heading, key, prepared.salt)
         )
         return StagedFile(
-            path, beside, replace(prepared, data=data), digest, lock, None, _read_stat_signature(beside)
+            path,
+            staging_path,
+            replace(prepared, data=data),
+            digest,
+            lock,
+            None,
+            _read_stat_signature(staging_path),
         )
 
     def _stage_large_file(
@@ -368,16 +385,18 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
                 write(cast("BinaryIO", hashing))
             digests.append(hashing.digest)
 
-        beside, lock = self.place.stage(path, write_and_hash, salt)
+        staging_path, lock = self.asset_folder.stage(path, write_and_hash, salt)
         try:
             return (
-                beside,
+                staging_path,
                 lock,
-                LargeFile(beside, OpenFile(beside), compute_salted_digest(digests[0], salt), salt),
+                LargeFile(
+                    staging_path, OpenFile(staging_path), compute_salted_digest(digests[0], salt), salt
+                ),
             )
         except OSError as exc:
             lock.release()
-            raise FileError(f"Cannot read {beside}: {exc.strerror}") from exc
+            raise FileError(f"Cannot read {staging_path}: {exc.strerror}") from exc
 
     def verify(
         self, staged: StagedFile, permitted: PermittedOutput, declared: DeclaredColumns
@@ -387,23 +406,23 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
 
         staged.require_unchanged()
         data, large, adopted = staged.prepared.data, staged.large, staged.prepared.adopted
-        if staged.prepared.beyond is not None:
-            raise staged.prepared.beyond
-        if self.form == "csv":
+        if staged.prepared.permit_violation is not None:
+            raise staged.prepared.permit_violation
+        if self.file_format == "csv":
             header = summarize_csv(data, ()).names if permitted.obligations else ()
-            wanted = {
+            needed_columns = {
                 *(
                     name
-                    for obliged in resolve_count_obligations(header, permitted)
-                    for name in obliged.columns
+                    for group_rule in resolve_count_obligations(header, permitted)
+                    for name in group_rule.columns
                 ),
                 *find_replaced_columns(header, permitted),
-                *declared.belongs,
+                *declared.partition_filter,
                 declared.subject,
             }
-            texts = summarize_csv(data, wanted, adopted=adopted)
-            result = TableToCheck(texts.names, lambda some: [texts.some.select(some)])
-            schema, rows = None, texts.rows
+            summary = summarize_csv(data, needed_columns, adopted=adopted)
+            result = TableToCheck(summary.names, lambda columns: [summary.selected.select(columns)])
+            schema, rows = None, summary.rows
         else:
             table = ParquetTable(large.opened if large is not None else data)
             result, schema, rows = (
@@ -424,32 +443,34 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         return replace(content, seal=staged.seal, salted=bool(staged.prepared.salt))
 
     def measure_staged(self, staged: StagedFile) -> MeasuredVersion:
-        return MeasuredVersion(staged.digest, staged.size, MEDIA_TYPES[self.form], 0, ())
+        return MeasuredVersion(staged.digest, staged.size, MEDIA_TYPES[self.file_format], 0, ())
 
     def create_shared_file_writer(self, staged: StagedFile, prepared: PreparedFile) -> ContentWriter:
         def write(file: BinaryIO) -> None:
-            with translate_disk_errors(f"Cannot read {staged.beside}"):
-                create_copy_writer(OpenFile(staged.beside))(file)
+            with translate_disk_errors(f"Cannot read {staged.staging_path}"):
+                create_copy_writer(OpenFile(staged.staging_path))(file)
             file.write(prepared.unsealed_salt)
 
         return write
 
     def commit_version(self, slot: AssetPartition, staged: StagedFile, sidecar: bytes) -> None:
         del slot
-        if not self.place.commit_version(
-            staged.path, staged.beside, replace_sidecar_salt(sidecar, staged.prepared.unsealed_salt)
+        if not self.asset_folder.commit_version(
+            staged.path, staged.staging_path, replace_sidecar_salt(sidecar, staged.prepared.unsealed_salt)
         ):
             raise FileError(f"The staged data for {staged.path} no longer exists.")
         staged.lock.release()
 
     def restore_version(self, slot: AssetPartition, digest: str) -> bool:
         path = self.get_path(slot)
-        self.place.commit_pending(path)
+        self.asset_folder.commit_pending(path)
         current = read_own_version(path)
-        return (current is not None and current.digest == digest) or self.place.restore_version(path, digest)
+        return (current is not None and current.digest == digest) or self.asset_folder.restore_version(
+            path, digest
+        )
 
     def discard(self, staged: StagedFile) -> None:
-        delete_staged(staged.beside)
+        delete_staged(staged.staging_path)
         staged.lock.release()
 
     def release_staged(self, staged: StagedFile) -> None:
@@ -457,31 +478,31 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
 
     def put_ungoverned(self, slot: AssetPartition, prepared: PreparedFile) -> None:
         path = self._prepare_write_path(slot)
-        self.place.commit_pending(path)
-        self.place.write(path, prepared.parts or prepared.data)
+        self.asset_folder.commit_pending(path)
+        self.asset_folder.write(path, prepared.stream_writer or prepared.data)
 
-    def read_current(self, slot: AssetPartition, words: str) -> StoredVersion[FormattedFile]:
+    def read_current(self, slot: AssetPartition, description: str) -> StoredVersion[FormattedFile]:
         path = self.get_path(slot)
-        recovered = self.place.commit_pending(path)
+        recovered = self.asset_folder.commit_pending(path)
         file = self._read_version_file(path)
         if file is None:
             raise FileMissingError(
-                f"There is no file for {words} at {path} yet. Materialize the asset, or wait for its step to"
+                f"There is no file for {description} at {path} yet. Materialize the asset, or wait for its step to"
                 " finish."
             )
-        version = FormattedFile(file, self.form).as_version(str(path), read_sidecar(path) or b"")
+        version = FormattedFile(file, self.file_format).as_version(str(path), read_sidecar(path) or b"")
         return replace(version, recovered=recovered)
 
     def iter_staged_versions(self, slot: AssetPartition) -> Iterator[StoredVersion[FormattedFile]]:
-        for beside in list_staged_files(self.get_path(slot))[-NEXT_MAX:]:
+        for staging_path in list_staged_files(self.get_path(slot))[-STAGED_VERSIONS_MAX:]:
             # Check this before the node is asked: a running writer may get its record only after the answer.
-            is_left = has_writer_exited(beside, time.time())
-            file = self._read_version_file(beside)
+            is_abandoned = has_writer_exited(staging_path, time.time())
+            file = self._read_version_file(staging_path)
             if file is not None:
-                yield FormattedFile(file, self.form, is_left).as_version(str(beside), b"")
+                yield FormattedFile(file, self.file_format, is_abandoned).as_version(str(staging_path), b"")
 
     def _read_version_file(self, path: Path) -> VersionFile | None:
-        return read_version_into_memory(path) if self.form == "csv" else read_own_version(path)
+        return read_version_into_memory(path) if self.file_format == "csv" else read_own_version(path)
 
     def commit_recovered_version(
         self, slot: AssetPartition, staged: StoredVersion[FormattedFile], sidecar: bytes
@@ -489,10 +510,10 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         sidecar = replace_sidecar_salt(sidecar, staged.content.file.salt)
         if self._is_unrecorded_duplicate(slot, staged.content.file, sidecar):
             self.delete_if_abandoned(slot, staged)
-        elif staged.content.is_left:
-            self.place.commit_version(self.get_path(slot), staged.content.file.path, sidecar)
+        elif staged.content.is_abandoned:
+            self.asset_folder.commit_version(self.get_path(slot), staged.content.file.path, sidecar)
         else:
-            self.place.commit_copy(self.get_path(slot), staged.content.file, sidecar)
+            self.asset_folder.commit_copy(self.get_path(slot), staged.content.file, sidecar)
 
     def _is_unrecorded_duplicate(self, slot: AssetPartition, file: VersionFile, sidecar: bytes) -> bool:
         """Whether a staged file has the plaintext of the version in place, under a seal that no record names."""
@@ -502,18 +523,18 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         )
         if record is None or seal == record[1].seal:
             return False
-        there = read_own_version(self.get_path(slot))
-        is_sealed_in_place = seal is not None and seal.endswith(record[1].content.digest)
-        return there is not None and there.digest == file.digest and not is_sealed_in_place
+        current = read_own_version(self.get_path(slot))
+        was_sealed_later = seal is not None and seal.endswith(record[1].content.digest)
+        return current is not None and current.digest == file.digest and not was_sealed_later
 
     def delete_if_abandoned(self, slot: AssetPartition, staged: StoredVersion[FormattedFile]) -> None:
         del slot
-        if staged.content.is_left:
+        if staged.content.is_abandoned:
             with contextlib.suppress(OSError):
                 delete_staged(staged.content.file.path)
 
 
-def read_written_cells(file: OpenFile | bytes, form: FileFormat) -> Any:
+def read_written_cells(file: OpenFile | bytes, file_format: FileFormat) -> Any:
     """The cells of a file that the work has made, without the row numbers of pandas. Cells of CSV stay texts.
 
     Raises:
@@ -523,8 +544,8 @@ def read_written_cells(file: OpenFile | bytes, form: FileFormat) -> Any:
     from comity.steps.tables.pandas_types import drop_row_number_columns
     from comity.steps.tables.parquet_batches import ParquetTable
 
-    if form == "csv" and isinstance(file, bytes):
-        return parse_written_table(file, form)
+    if file_format == "csv" and isinstance(file, bytes):
+        return parse_written_table(file, file_format)
     table = ParquetTable(file)
-    validate_column_names(table.columns, recorded=False)
+    validate_column_names(table.columns, for_record=False)
     return table.select(drop_row_number_columns(table.schema.empty_table()).column_names)

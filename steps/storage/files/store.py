@@ -22,7 +22,7 @@ from comity.steps.storage.disk.file_names import PARTITION_PREFIX
 from comity.steps.storage.disk.large_files import LARGE_FILE_BYTES, InMemoryFile, LargeFile, open_if_large
 from comity.steps.storage.disk.local_paths import parse_local_path
 from comity.steps.storage.exchange.deletion import delete_copies
-from comity.steps.storage.exchange.location import EVERYBODY, Exchange, build_copy_name
+from comity.steps.storage.exchange.location import ALL_PARTNERS, Exchange, build_copy_name
 from comity.steps.storage.exchange.partner_copies import (
     NOT_PUBLISHED,
     CopyOutcome,
@@ -39,7 +39,7 @@ from comity.steps.storage.interfaces import (
     WrittenFile,
     describe_asset_partition,
 )
-from comity.steps.storage.store import VERSIONS_KEPT, Store, validate_retained_versions
+from comity.steps.storage.store import DEFAULT_RETAINED_VERSIONS, Store, validate_retained_versions
 from comity.steps.tables.formats import FORMATS, FileFormat
 
 PARTNER_BYTES_MAX: Final = 536_870_912
@@ -59,29 +59,30 @@ class PartnerInput:
     name: str
     exchange: Exchange
     bytes_max: int
-    only: Mapping[FileFormat, str] | None = None
+    explicit_names: Mapping[FileFormat, str] | None = None
     partners: bool = True
 
     def read_current(self, partition: str) -> StoredVersion[FormattedFile]:
         # The partner decides about the format of its files.
-        names = self.only or {
-            form: build_copy_name(split_asset_name(self.name), partition, form) for form in FORMATS.values()
+        names = self.explicit_names or {
+            file_format: build_copy_name(split_asset_name(self.name), partition, file_format)
+            for file_format in FORMATS.values()
         }
         copies = [
-            FormattedFile(read[0], form).as_version(self.exchange.format_location(name), read[1])
-            for form, name in names.items()
+            FormattedFile(read[0], file_format).as_version(self.exchange.format_location(name), read[1])
+            for file_format, name in names.items()
             if (read := self.exchange.read(name, self.bytes_max)) is not None
         ]
         if len(copies) == 1:
             return copies[0]
-        asset, where = (
+        asset, locations = (
             describe_asset_partition(self.name, partition),
             " and ".join(map(self.exchange.format_location, names.values())),
         )
         if copies:
-            raise FileError(f"Expected one file for {asset}, but found {len(copies)}: {where}")
+            raise FileError(f"Expected one file for {asset}, but found {len(copies)}: {locations}")
         raise FileMissingError(
-            f"There is no file for {asset} yet (checked {where}). Materialize the asset, or wait for the"
+            f"There is no file for {asset} yet (checked {locations}). Materialize the asset, or wait for the"
             " partner to publish it."
         )
 
@@ -112,7 +113,7 @@ class Files(Store):
     base: Path | str
     _: KW_ONLY
     format: str = "parquet"
-    versions: int = VERSIONS_KEPT
+    versions: int = DEFAULT_RETAINED_VERSIONS
     group_readable: bool = False
     exchange: Locations = ""
     read_from: Locations = ""
@@ -141,8 +142,10 @@ class Files(Store):
 
     @property
     def primary_storage(self) -> FilesStorage:
-        place = AssetFolder(Path(self.base), shared=False, versions=self.versions, group=self.group_readable)
-        return FilesStorage(place, self.file_format)
+        asset_folder = AssetFolder(
+            Path(self.base), shared=False, versions=self.versions, group=self.group_readable
+        )
+        return FilesStorage(asset_folder, self.file_format)
 
     def get_partner_asset(self, name: str) -> PartnerInput:
         exchange = self._parse_locations(self.read_from or self.exchange).get_for_member(
@@ -152,7 +155,7 @@ class Files(Store):
 
     def has_location_for(self, name: str) -> bool:
         locations = self._parse_locations(self.read_from or self.exchange).locations
-        return not locations.keys().isdisjoint((AssetName.from_id(name).member, EVERYBODY))
+        return not locations.keys().isdisjoint((AssetName.from_id(name).member, ALL_PARTNERS))
 
     def parse_version(self, found: StoredVersion[FormattedFile], *, partners: bool) -> object:
         from comity.steps.tables.arrow import ReadLimits, parse_table
@@ -161,12 +164,14 @@ class Files(Store):
         content, file = found.content, found.content.plaintext
         if isinstance(file, LargeFile):
             return ParquetTable(file.opened)
-        is_large = content.form == "parquet" and file.size >= LARGE_FILE_BYTES
-        if is_large and content.opened is not None and not partners:
+        is_large = content.file_format == "parquet" and file.size >= LARGE_FILE_BYTES
+        if is_large and content.decrypted is not None and not partners:
             return ParquetTable(file.data)
         bounds = ReadLimits(self.partner_bytes_max, found.rows) if partners else None
         # CSV has no types of Arrow: pandas guesses them.
-        return parse_table(file.data, content.form, as_arrow=content.form == "parquet", bounds=bounds)
+        return parse_table(
+            file.data, content.file_format, as_arrow=content.file_format == "parquet", bounds=bounds
+        )
 
     def read_written_table(self, written: WrittenFile) -> object:
         from comity.steps.tables.arrow import parse_written_table
@@ -176,8 +181,8 @@ class Files(Store):
         if large is not None:
             return ParquetTable(large).read_all()
         adopted = self.primary_storage.import_written_table(written)
-        if adopted.beyond is not None:
-            raise adopted.beyond
+        if adopted.permit_violation is not None:
+            raise adopted.permit_violation
         return parse_written_table(adopted.data, self.file_format)
 
     def resolve_written_tables(self, value: object) -> object:
@@ -203,8 +208,8 @@ class Files(Store):
             asset=f"{member}/{slot.name}",
             pattern=pattern,
             name=name,
-            listed=name.partition(f"/{PARTITION_PREFIX}")[0],
-            own=self.primary_storage.get_path(slot),
+            asset_copy_name=name.partition(f"/{PARTITION_PREFIX}")[0],
+            source_path=self.primary_storage.get_path(slot),
             shared=shared,
             group=self.group_readable,
         )
@@ -253,16 +258,16 @@ class Files(Store):
         deadline = time.monotonic() + within_s
         problems = list(self._delete_out_of_date_copies(client, deadline))
         copied, results = list[str](), client.list_retained_versions()
-        for kept in takewhile(lambda _: time.monotonic() < deadline, results):
-            name = AssetName.from_id(kept.asset)
-            slot = AssetPartition(name.unescaped_parts, kept.partition)
+        for retained in takewhile(lambda _: time.monotonic() < deadline, results):
+            name = AssetName.from_id(retained.asset)
+            slot = AssetPartition(name.unescaped_parts, retained.partition)
             copies = self.get_partner_copies(name.member, slot)
             try:
-                if copies is not None and copies.own.exists():
-                    is_copied, refused = copies.write_approved_copies(client, kept)
+                if copies is not None and copies.source_path.exists():
+                    is_copied, causes = copies.write_approved_copies(client, retained)
                     if is_copied:
                         copied.append(slot.describe())
-                    problems += [f"{slot.describe()}: {cause.message}" for cause in refused]
+                    problems += [f"{slot.describe()}: {cause.message}" for cause in causes]
             except FileError as exc:
                 problems.append(str(exc))
         return copied, list(dict.fromkeys(problems))
@@ -281,22 +286,28 @@ class Files(Store):
                 slots[AssetPartitionKey(version.asset, version.partition)][version.generation] = version
         # Deletions that cannot be signed come again in each call. In a fixed order, they could use up all its time.
         shuffled = random.sample(list(slots.items()), len(slots))
-        for (asset_id, partition), old in takewhile(lambda _: time.monotonic() < deadline, shuffled):
+        for (asset_id, partition), outdated in takewhile(lambda _: time.monotonic() < deadline, shuffled):
             asset = AssetName.from_id(asset_id)
             member, slot = asset.member, AssetPartition(asset.unescaped_parts, partition)
             try:
-                names = [build_copy_name([member, *slot.path], partition, form) for form in FORMATS.values()]
-                own, places = self.primary_storage.get_path(slot), product(shared.locations.values(), names)
+                names = [
+                    build_copy_name([member, *slot.path], partition, file_format)
+                    for file_format in FORMATS.values()
+                ]
+                source_path, candidates = (
+                    self.primary_storage.get_path(slot),
+                    product(shared.locations.values(), names),
+                )
                 # Otherwise another store has made the copies, and only that one can say that they are gone.
-                if own.exists() or any(exchange.read_sidecar(name) for exchange, name in places):
-                    deleted = delete_copies(client, shared, names, own, list(old.values()))
+                if source_path.exists() or any(exchange.read_sidecar(name) for exchange, name in candidates):
+                    deleted = delete_copies(client, shared, names, source_path, list(outdated.values()))
                     if deleted and (copies := self.get_partner_copies(member, slot)) is not None:
                         copies.mark_pending()
             except (FileError, ConfigError) as exc:
                 yield str(exc)
 
     def _parse_locations(self, value: Locations) -> SharedLocations:
-        return parse_shared_locations(value, self.exchange_options, folder=self._shared_folder)
+        return parse_shared_locations(value, self.exchange_options, resolve_folder=self._shared_folder)
 
     # Aliases for the names in earlier releases.
     copies = get_partner_copies

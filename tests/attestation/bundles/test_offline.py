@@ -55,7 +55,7 @@ def test_votes_on_one_case_share_its_judgement(monkeypatch: pytest.MonkeyPatch) 
 
     monkeypatch.setattr(offline, "evaluate_vote_request", counted)
     report = verify_bundle(DATA, ROOTS, ENGINES)
-    assert len({case.ask.id for case in judged}) == len(judged) == report.votes_rejudged / 3
+    assert len({case.vote_request.id for case in judged}) == len(judged) == report.votes_rejudged / 3
 
 
 def test_another_engine_only_checks_signatures() -> None:

@@ -20,12 +20,12 @@ from comity.attestation.bundles.roots import (
 )
 from comity.protocol.errors import ConfigError, VerificationError
 from comity.protocol.limits import INT_MAX, ROOTS_BYTES_MAX
-from comity.protocol.serialization.identifiers import UNSHOWN
+from comity.protocol.serialization.identifiers import UNPRINTABLE_CHARS
 from comity.protocol.serialization.toml_document import parse_toml
 from comity.protocol.serialization.toml_values import format_utc_timestamp, quote_toml_string, to_unix_seconds
 
 DIGESTS = st.binary(min_size=32, max_size=32)
-TEXT = st.from_regex(f"[^{UNSHOWN}]{{0,255}}", fullmatch=True)
+TEXT = st.from_regex(f"[^{UNPRINTABLE_CHARS}]{{0,255}}", fullmatch=True)
 ROOTS = st.builds(
     Roots,
     coalition=DIGESTS,

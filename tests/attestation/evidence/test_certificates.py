@@ -209,7 +209,7 @@ def test_a_good_chain_is_found_beside_bad_ones():
 
 def test_a_list_counts_if_its_issuer_has_signed_it_and_it_is_current():
     def unlisted(*lists):
-        return [each.der for each in walked(BOTH, *lists).unlisted]
+        return [each.der for each in walked(BOTH, *lists).without_crl]
 
     assert unlisted(ROOT.revoke([END]), pem(MIDDLE.revoke([]), label=b"X509 CRL")) == []
     assert unlisted(ROOT.revoke([], (0, T - 1)), MIDDLE.revoke([])) == [ISSUER]

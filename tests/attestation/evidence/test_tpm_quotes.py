@@ -71,7 +71,7 @@ def quote_by(swtpm, template, selection, hierarchy=0x4000000B):
         made = tpm.execute_command(TpmCommandCode.CreatePrimary, [hierarchy], body, PASSWORD)
         asked = sized(NONCE) + b"\0\x10" + bytes.fromhex(selection)
         answer = tpm.execute_command(
-            TpmCommandCode.Quote, [tpm.track_handle(made, tpm.loaded)], asked, PASSWORD
+            TpmCommandCode.Quote, [tpm.track_handle(made, tpm.exit_stack)], asked, PASSWORD
         )[4:-5]
         report = parse_sized_buffer(answer)
         return HardwareEvidence(

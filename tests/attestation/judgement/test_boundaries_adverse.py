@@ -136,7 +136,7 @@ def test_the_authority_of_intent_and_ask_is_concerned(table: Table, of: str) -> 
     record = author.create_record(of, msgspec.structs.replace(body, salt=NO_SALT), START)
     setattr(table, of, table.verified(record))
     found = table.weigh([taken_back(table.institute.owner, second.id)], known=[second])
-    assert found.struck == {second.id: "revoked"}
+    assert found.voided == {second.id: "revoked"}
 
 
 def test_only_what_was_promoted_has_a_slot(table: Table) -> None:
@@ -157,8 +157,8 @@ def test_only_what_was_promoted_has_a_slot(table: Table) -> None:
 
 def test_each_effect_by_itself_makes_another_judgement() -> None:
     assert not AdverseEffects().has_effect()
-    assert AdverseEffects(struck={b"a": "revoked"}).has_effect()
-    assert AdverseEffects(against={b"a": (refuse("observation_failed"),)}).has_effect()
+    assert AdverseEffects(voided={b"a": "revoked"}).has_effect()
+    assert AdverseEffects(findings_by_id={b"a": (refuse("observation_failed"),)}).has_effect()
 
 
 # Who takes back what
@@ -168,9 +168,9 @@ def test_taking_back_says_so(table: Table) -> None:
     link = table.institute.credential("operator/a")
     record = taken_back(table.institute.owner, link.id)
     found = table.weigh([record], [link])
-    assert found.struck == {link.id: "revoked"}
+    assert found.voided == {link.id: "revoked"}
     assert found.ids == (record.id,)
-    assert not found.against
+    assert not found.findings_by_id
 
 
 def test_what_was_decided_and_done_cannot_be_taken_back(table: Table) -> None:
@@ -201,8 +201,8 @@ def test_who_may_take_back_what_a_holder_signed(table: Table) -> None:
         table.verified(record)
     links = [low, middle, top]
     for author in entitled:
-        assert table.weigh([taken_back(author, ticket.id)], [ticket, *links]).struck == {ticket.id: "revoked"}
-        assert table.weigh([taken_back(author, ticket.id)], [ticket], links).struck == {ticket.id: "revoked"}
+        assert table.weigh([taken_back(author, ticket.id)], [ticket, *links]).voided == {ticket.id: "revoked"}
+        assert table.weigh([taken_back(author, ticket.id)], [ticket], links).voided == {ticket.id: "revoked"}
     for author in strangers:
         assert table.weigh([taken_back(author, ticket.id)], [ticket, *links]) == AdverseEffects()
     above = taken_back(holders["operator/top"], ticket.id)
@@ -229,14 +229,14 @@ def test_one_record_acts_on_each_subject_that_it_names(table: Table) -> None:
         "revocation", body, START, subject=tuple(x.id for x in links)
     )
     found = table.weigh([record], links[1:3])
-    assert found.struck == {link.id: "revoked" for link in links[1:3]}
+    assert found.voided == {link.id: "revoked" for link in links[1:3]}
     assert found.ids == (record.id,)
 
 
 def test_the_intent_and_the_ask_can_be_taken_back(table: Table) -> None:
     for record in (table.intent, table.ask):
         found = table.weigh([taken_back(table.institute.owner, record.id)])
-        assert found.struck == ({record.id: "revoked"} if record is table.intent else {})
+        assert found.voided == ({record.id: "revoked"} if record is table.intent else {})
 
 
 def test_a_node_takes_back_what_it_signed_itself(table: Table) -> None:
@@ -245,7 +245,7 @@ def test_a_node_takes_back_what_it_signed_itself(table: Table) -> None:
     table.verified(second)
     evidence = table.institute.evidence(table.intent.record)
     other = table.institute.node_author("n2", second)
-    assert table.weigh([taken_back(table.institute.node, evidence.id)], [evidence]).struck == {
+    assert table.weigh([taken_back(table.institute.node, evidence.id)], [evidence]).voided == {
         evidence.id: "revoked"
     }
     assert table.weigh([taken_back(other, evidence.id)], [evidence]) == AdverseEffects()
@@ -288,10 +288,10 @@ def test_writer_owner_and_observer_report_what_was_made(
     assert found.has_effect() == counts
     if counts:
         assert found.ids == (said.id,)
-        assert not found.struck
-        assert [f.cause.code for f in found.against[actuation.id]] == ["observation_failed"]
+        assert not found.voided
+        assert [f.cause.code for f in found.findings_by_id[actuation.id]] == ["observation_failed"]
         version = {"asset": made.body.asset, "generation": made.body.generation, "partition": "again"}
-        assert found.against[actuation.id][0].cause.parameters == {"member": by, **version}
+        assert found.findings_by_id[actuation.id][0].cause.parameters == {"member": by, **version}
 
 
 def _again(table: Table, made: VerifiedRecord[Any], state: GovernanceState) -> SignedRecord:
@@ -306,15 +306,15 @@ def test_an_observation_that_is_taken_up_strikes_the_one_that_it_names(table: Ta
     passed = table.world[NORTH].observe(table.intent.id, "passed")
     said = table.said_of(passed.id, NORTH, outcome)
     found = table.weigh([said], [passed])
-    assert found.struck == {passed.id: outcome}
-    assert not found.against
+    assert found.voided == {passed.id: outcome}
+    assert not found.findings_by_id
     assert table.weigh([table.said_of(passed.id, SOUTH, outcome)], [passed]) == AdverseEffects()
 
 
 def test_several_reports_are_all_told(table: Table) -> None:
     reports = [table.said_of(table.intent.id, INSTITUTE, outcome) for outcome in ("failed", "disputed")]
     found = table.weigh(reports)
-    assert {f.cause.code for f in found.against[table.intent.id]} == {
+    assert {f.cause.code for f in found.findings_by_id[table.intent.id]} == {
         "observation_failed",
         "observation_disputed",
     }
@@ -333,7 +333,7 @@ def test_adverse_record_that_is_relied_on_acts_and_is_not_named(table: Table) ->
     found = table.weigh([], [said])
     assert found.ids == ()
     assert found.has_effect()
-    assert table.intent.id in found.against
+    assert table.intent.id in found.findings_by_id
     assert table.weigh([said], [said]).ids == ()
 
 
@@ -352,7 +352,7 @@ def test_what_hangs_on_a_struck_credential_falls_to_the_last_link(table: Table) 
     ]
     ticket = institute.ticket(f"agent/{CHAIN_MAX}", ["plain/a"])
     found = table.weigh([taken_back(institute.owner, links[0].id)], [*links, ticket])
-    assert found.struck == {record.id: "revoked" for record in (*links, ticket)}
+    assert found.voided == {record.id: "revoked" for record in (*links, ticket)}
     assert len(found.ids) == 1
 
 
@@ -366,7 +366,7 @@ def test_what_falls_is_followed_so_many_links_and_no_further(table: Table) -> No
         for number in range(below + 1)
     ]
     found = table.weigh([taken_back(table.institute.owner, links[0].id)], links)
-    assert set(found.struck) == {link.id for link in links[: CHAIN_MAX + 2]}
+    assert set(found.voided) == {link.id for link in links[: CHAIN_MAX + 2]}
 
 
 def test_lineage_does_not_fall_with_a_certificate(table: Table) -> None:
@@ -374,7 +374,7 @@ def test_lineage_does_not_fall_with_a_certificate(table: Table) -> None:
     certificate = table.institute.certificate
     evidence = table.institute.evidence(table.intent.record)
     found = table.weigh([taken_back(table.institute.owner, certificate.id)], [made, evidence], [certificate])
-    assert found.struck == {certificate.id: "revoked", evidence.id: "revoked"}
+    assert found.voided == {certificate.id: "revoked", evidence.id: "revoked"}
 
 
 def test_what_fell_with_its_authority_is_struck_by_no_report(table: Table) -> None:
@@ -386,7 +386,7 @@ def test_what_fell_with_its_authority_is_struck_by_no_report(table: Table) -> No
     )
     table.verified(link)
     found = table.weigh([back, withdrawn], [link, approval])
-    assert found.struck == {link.id: "revoked", approval.id: "revoked"}
+    assert found.voided == {link.id: "revoked", approval.id: "revoked"}
     assert found.ids == (back.id,)
 
 
@@ -399,9 +399,9 @@ def test_rivals_strike_each_other_whether_relied_on_or_held(table: Table) -> Non
     two = south.owner_policy(3, released=("standing", START + YEAR - 1))
     both = {one.id: "rivalled", two.id: "rivalled"}
     held = table.weigh([two], [one])
-    assert (held.struck, held.ids, dict(held.added)) == (both, (two.id,), {})
+    assert (held.voided, held.ids, dict(held.replacements)) == (both, (two.id,), {})
     relied = table.weigh([], [one, two])
-    assert (relied.struck, relied.ids) == (both, ())
+    assert (relied.voided, relied.ids) == (both, ())
     assert table.weigh([one], [one]) == AdverseEffects(), "nothing is its own rival"
 
 
@@ -409,10 +409,10 @@ def test_newer_owner_policy_takes_the_place_of_the_older_and_not_the_reverse(tab
     south = table.world[SOUTH]
     old, new = south.owner_policy(3), south.owner_policy(4)
     found = table.weigh([new], [old])
-    assert (found.struck, found.ids, set(found.added)) == ({old.id: "superseded"}, (new.id,), {new.id})
+    assert (found.voided, found.ids, set(found.replacements)) == ({old.id: "superseded"}, (new.id,), {new.id})
     assert table.weigh([old], [new]) == AdverseEffects()
     within = table.weigh([], [old, new])
-    assert (within.struck, within.ids) == ({old.id: "superseded"}, ())
+    assert (within.voided, within.ids) == ({old.id: "superseded"}, ())
     of_another = table.world[NORTH].owner_policy(9)
     assert table.weigh([of_another], [old]) == AdverseEffects()
 
@@ -425,8 +425,8 @@ def test_older_owner_policy_that_was_revoked_stays_revoked(table: Table) -> None
         new = south.owner_policy(number)
         record = taken_back(south.owner, old.id)
         found = table.weigh([new, record], [old])
-        assert found.struck == {old.id: "revoked"}
-        assert set(found.added) == {new.id}
+        assert found.voided == {old.id: "revoked"}
+        assert set(found.replacements) == {new.id}
 
 
 def test_what_has_the_name_of_an_owner_policy_and_is_none_takes_no_place(table: Table) -> None:
@@ -455,7 +455,7 @@ def test_adverse_records_are_no_rivals(table: Table) -> None:
         for reason in ("key_lost", "left")
     ]
     for relied in ([link, *twins], [link, twins[0]]):
-        assert table.weigh(twins, relied).struck == {link.id: "revoked"}
+        assert table.weigh(twins, relied).voided == {link.id: "revoked"}
 
 
 def test_only_governance_has_numbers_that_say_what_stands(table: Table) -> None:
@@ -478,7 +478,7 @@ def test_only_governance_has_numbers_that_say_what_stands(table: Table) -> None:
 def test_two_of_one_slot_strike_each_other(table: Table) -> None:
     one, two = table.made("one"), table.made("two")
     found = table.weigh([two], [one])
-    assert found.struck == {one.id: "slot_twice", two.id: "slot_twice"}
+    assert found.voided == {one.id: "slot_twice", two.id: "slot_twice"}
     assert found.ids == (two.id,)
 
 
@@ -494,7 +494,7 @@ def test_what_a_vote_cannot_name_has_no_effect(table: Table, count: int) -> None
     named = sorted(record.id for record in records)[:ADVERSE_PER_VOTE_MAX]
     assert found.ids == tuple(named)
     assert found.overflows == (count >= ADVERSE_PER_VOTE_MAX)
-    assert set(found.struck) == {record.header.subject[0] for record in records if record.id in named}
+    assert set(found.voided) == {record.header.subject[0] for record in records if record.id in named}
 
 
 def test_what_is_relied_on_acts_also_where_a_vote_is_full(table: Table) -> None:
@@ -504,5 +504,5 @@ def test_what_is_relied_on_acts_also_where_a_vote_is_full(table: Table) -> None:
     reports = (table.institute.observe(table.intent.id, "failed", weight=n) for n in range(2_000))
     behind = next(report for report in reports if report.id > last)
     found = table.weigh(full, [*links, behind])
-    assert set(found.against) == {table.intent.id}
+    assert set(found.findings_by_id) == {table.intent.id}
     assert len(found.ids) == ADVERSE_PER_VOTE_MAX

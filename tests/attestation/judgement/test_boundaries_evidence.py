@@ -15,12 +15,12 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.evaluation.evidence import (
     AFFIRMING,
     NONE,
-    UNRECOGNISED,
+    UNRECOGNIZED,
     EvidenceResult,
     appraise_evidence,
 )
 from comity.attestation.evaluation.weighting import (
-    CONTINUITY,
+    CONTINUITY_WEIGHT,
     OBSERVATION_WEIGHT_MAX,
     TIER_WEIGHTS,
     combine_weights,
@@ -64,7 +64,7 @@ def test_where_nobody_publishes_a_measurement_is_tier_one() -> None:
     evidence = asked.institute.evidence(asked.intent.record)
     assert appraised(asked) == (EvidenceResult(tier=0), None)
     assert appraised(asked, evidence) == (EvidenceResult(tier=1, executables=NONE), None)
-    assert (NONE, AFFIRMING, UNRECOGNISED) == (0, 2, 33), "the values of AR4SI"
+    assert (NONE, AFFIRMING, UNRECOGNIZED) == (0, 2, 33), "the values of AR4SI"
     assert appraised(asked)[0].executables == 0
 
 
@@ -101,7 +101,7 @@ def test_a_measurement_is_recognised_by_what_a_publisher_says(
     evidence = asked.institute.evidence(asked.intent.record)
     found, problem = appraised(asked, evidence, published(asked, **changes))
     assert problem is None
-    assert found == (EvidenceResult(1, AFFIRMING) if recognised else EvidenceResult(0, UNRECOGNISED))
+    assert found == (EvidenceResult(1, AFFIRMING) if recognised else EvidenceResult(0, UNRECOGNIZED))
 
 
 def test_of_several_attestations_the_one_with_the_highest_tier_counts() -> None:
@@ -115,7 +115,7 @@ def test_of_several_attestations_the_one_with_the_highest_tier_counts() -> None:
             asked.intent.id, asked.institute.node.signer.key_id, b"", context, ()
         )
         other = attested(asked, context=context, binding=binding)
-        assert appraised(asked, other, values) == (EvidenceResult(0, UNRECOGNISED), None)
+        assert appraised(asked, other, values) == (EvidenceResult(0, UNRECOGNIZED), None)
         assert appraised(asked, other, known, values) == (EvidenceResult(1, AFFIRMING), None)
 
 
@@ -161,7 +161,7 @@ def test_evidence_that_is_bound_to_something_else_was_spliced_in() -> None:
 
 
 def test_weights_combine_by_the_numbers() -> None:
-    assert (CONTINUITY, TIER_WEIGHTS, OBSERVATION_WEIGHT_MAX) == (
+    assert (CONTINUITY_WEIGHT, TIER_WEIGHTS, OBSERVATION_WEIGHT_MAX) == (
         100_000,
         (0, 100_000, 300_000, 500_000),
         250_000,
@@ -205,7 +205,7 @@ def test_a_credential_continues_an_earlier_one_of_its_subject(
     if relied:
         asked.relied.append(earlier)
     named = [support for support in asked.working().supports if support[0] == "continuity"]
-    assert named == ([("continuity", subject, CONTINUITY)] if continues else [])
+    assert named == ([("continuity", subject, CONTINUITY_WEIGHT)] if continues else [])
 
 
 def test_what_is_no_credential_is_continued_by_nobody() -> None:
@@ -286,13 +286,13 @@ def test_of_what_several_policies_have_a_word_weigh_the_least_holds(
 ) -> None:
     asked = Asked()
     governance = asked.case().governance
-    (bundle,) = governance.bundles
+    (bundle,) = governance.policies
     bundles = tuple(
         replace(bundle, policy=msgspec.structs.replace(bundle.policy, observation_weight=word))
         for word in words
     )
     said = asked.world[NORTH].observe(asked.intent.id, "passed")
-    found = observed(asked, said, governance=replace(governance, bundles=bundles))
+    found = observed(asked, said, governance=replace(governance, policies=bundles))
     assert found == [("observation", NORTH, wanted)]
 
 
@@ -314,5 +314,5 @@ def test_a_word_counts_while_its_author_and_it_are_in_force(
 ) -> None:
     asked = Asked()
     record = asked.verified(asked.world[NORTH].observe(asked.intent.id, "passed"))
-    relied = {**asked.case().relied, record.id: alter(record)}
+    relied = {**asked.case().dependency_records, record.id: alter(record)}
     assert ("observation" in {support[0] for support in asked.working(relied=relied).supports}) == counts

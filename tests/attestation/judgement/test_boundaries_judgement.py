@@ -20,11 +20,11 @@ from comity.protocol.bodies.outcome import Obligation, OutcomeKind
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import (
     ADVERSE_PER_VOTE_MAX,
-    ASK_AGE_S_MAX,
-    ASK_AHEAD_S,
     LEASE_S,
     OWNERS_MAX,
-    TERMS_MAX,
+    STATE_ENTRIES_MAX,
+    VOTE_REQUEST_AGE_S_MAX,
+    VOTE_REQUEST_AHEAD_S,
 )
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
@@ -72,10 +72,10 @@ def test_what_fits_executes(asked: Asked) -> None:
         ("intent", lambda r: replace(r, valid_from=START, valid_until=START + 1), None),
         ("intent", lambda r: bodied(r, expires=START), "intent_expired"),
         ("intent", lambda r: bodied(r, expires=START + 1), None),
-        ("intent", lambda r: headed(r, at=START - ASK_AGE_S_MAX), None),
-        ("intent", lambda r: headed(r, at=START - ASK_AGE_S_MAX - 1), "intent_expired"),
-        ("intent", lambda r: headed(r, at=START + ASK_AHEAD_S), None),
-        ("intent", lambda r: headed(r, at=START + ASK_AHEAD_S + 1), "intent_early"),
+        ("intent", lambda r: headed(r, at=START - VOTE_REQUEST_AGE_S_MAX), None),
+        ("intent", lambda r: headed(r, at=START - VOTE_REQUEST_AGE_S_MAX - 1), "intent_expired"),
+        ("intent", lambda r: headed(r, at=START + VOTE_REQUEST_AHEAD_S), None),
+        ("intent", lambda r: headed(r, at=START + VOTE_REQUEST_AHEAD_S + 1), "intent_early"),
         ("ask", lambda r: headed(r, realm="preview/x"), "realm_mixed"),
     ],
 )
@@ -215,7 +215,7 @@ class Inputs:
         inputs = tuple(self.ids[n] for n in numbers)
         asked = Asked("plain/out", world=self.world, inputs=inputs, groups=groups)
         case = asked.case()
-        return asked.working(relied={**case.relied, **self.records})
+        return asked.working(relied={**case.dependency_records, **self.records})
 
 
 def codes_of(working: GroupTrace) -> set[str]:
@@ -242,18 +242,18 @@ def test_owners_are_as_many_as_a_state_can_name() -> None:
 @pytest.mark.parametrize("field", ["data_classes", "restrictions"])
 def test_terms_are_as_many_as_a_state_can_name(field: str) -> None:
     inputs = Inputs(2)
-    terms: tuple[Any, ...] = tuple(f"class-{n:03}" for n in range(TERMS_MAX + 1))
+    terms: tuple[Any, ...] = tuple(f"class-{n:03}" for n in range(STATE_ENTRIES_MAX + 1))
     if field == "restrictions":
-        terms = tuple(Obligation(code=f"term_{n:03}") for n in range(TERMS_MAX + 1))
-    inputs.govern(0, **{field: terms[: TERMS_MAX - 1]})
-    inputs.govern(1, **{field: terms[TERMS_MAX - 1 : TERMS_MAX]})
+        terms = tuple(Obligation(code=f"term_{n:03}") for n in range(STATE_ENTRIES_MAX + 1))
+    inputs.govern(0, **{field: terms[: STATE_ENTRIES_MAX - 1]})
+    inputs.govern(1, **{field: terms[STATE_ENTRIES_MAX - 1 : STATE_ENTRIES_MAX]})
     fits = inputs.judged(0, 1)
     assert "classes_many" not in codes_of(fits)
-    inputs.govern(1, **{field: terms[TERMS_MAX - 1 :]})
+    inputs.govern(1, **{field: terms[STATE_ENTRIES_MAX - 1 :]})
     many = inputs.judged(0, 1)
     assert "classes_many" in codes_of(many)
     assert many.judgement.outcome.mode is OutcomeKind.REFUSE
-    assert len(getattr(many.judgement.state, field)) <= TERMS_MAX
+    assert len(getattr(many.judgement.state, field)) <= STATE_ENTRIES_MAX
 
 
 def test_items_of_one_class_have_inputs_alike() -> None:
@@ -295,11 +295,11 @@ def test_the_least_weight_is_reached_or_named(least: int, *, low: bool) -> None:
 @pytest.mark.parametrize("leasts", [(0, 700_000), (700_000, 0), (650_000, 700_000)])
 def test_of_several_least_weights_the_greatest_is_reached(asked: Asked, leasts: tuple[int, ...]) -> None:
     case = asked.case()
-    (bundle,) = case.governance.bundles
+    (bundle,) = case.governance.policies
     bundles = tuple(
         replace(bundle, policy=msgspec.structs.replace(bundle.policy, weight_min=least)) for least in leasts
     )
-    outcome = asked.judged(governance=replace(case.governance, bundles=bundles)).classes[0].outcome
+    outcome = asked.judged(governance=replace(case.governance, policies=bundles)).classes[0].outcome
     assert [need.parameters for need in outcome.needs] == [{"weight": 700_000}]
 
 
@@ -330,7 +330,7 @@ def test_a_fault_that_only_an_adverse_record_brings_is_a_fault_too() -> None:
     rules = '@id("ok") permit(principal, action, resource);' + ERRS
     new = inputs.institute.owner_policy(2, rules=rules)
     asked.relied.append(old)
-    relied = {**asked.case().relied, **inputs.records}
+    relied = {**asked.case().dependency_records, **inputs.records}
     assert not isinstance(evaluate_vote_request(asked.case(relied=relied)), EvaluationFault)
     assert isinstance(evaluate_vote_request(asked.case([new], relied=relied)), EvaluationFault)
 

@@ -39,7 +39,7 @@ from comity.protocol.bodies.governance import Consent, OwnerPolicy
 from comity.protocol.bodies.outcome import Extent, Obligation, OutcomeKind
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.governance_state import GovernanceState
-from comity.protocol.limits import ITEMS_MAX
+from comity.protocol.limits import INTENT_PARTITIONS_MAX
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.verified import VerifiedRecord
@@ -312,8 +312,8 @@ def test_a_claim_that_names_what_the_intent_lacks_covers_nothing(made: Made) -> 
 
 def test_one_of_very_many_that_were_permitted_together_is_found_soon(made: Made) -> None:
     """Who lists what a partner publishes looks at each."""
-    items = tuple(OutputPartition(1, f"{n:05}") for n in range(ITEMS_MAX))
-    whole = slot_claim(0, (0, ITEMS_MAX - 1))
+    items = tuple(OutputPartition(1, f"{n:05}") for n in range(INTENT_PARTITIONS_MAX))
+    whole = slot_claim(0, (0, INTENT_PARTITIONS_MAX - 1))
     intent: Intent = msgspec.structs.replace(made.intent.body, classes=(PartitionGroup(ASSET, items),))
     permit: Permit = msgspec.structs.replace(made.permit.body, claims=(whole,))
     actuation: MaterializationRecord = msgspec.structs.replace(

@@ -28,7 +28,7 @@ def world() -> World:
 
 def test_nobody_vouches_for_the_asset_of_another_member(world: World) -> None:
     tracked = decided(world, crossing(SOUTH, asset=f"{SOUTH}/plain/read"))
-    assert (tracked.standing, [cause.code for cause in tracked.causes]) == ("refused", ["not_the_writer"])
+    assert (tracked.status, [cause.code for cause in tracked.causes]) == ("refused", ["not_the_writer"])
 
 
 def test_the_owners_of_a_crossing_own_the_output(world: World) -> None:

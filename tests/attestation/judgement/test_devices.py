@@ -197,7 +197,9 @@ def test_challenges_count_only_once_for_a_member_and_only_if_the_evidence_is_bou
     assert appraised(None, twice, asked=asked).freshness == "stale"
     asked.relied += [asked.institute.evidence(asked.intent.record), *challenges(asked.world, TWO)]
     assert asked.codes() == {"evidence_old"}
-    assert [[need.code for need in lift] for lift in explain_deferral(asked.case()).lifts] == [["fresh"]]
+    assert [[need.code for need in lift] for lift in explain_deferral(asked.case()).unblocking_sets] == [
+        ["fresh"]
+    ]
     assert asked.codes(granted=AssumedNeeds(tier=3)) == {"evidence_old"}
 
 
@@ -298,11 +300,13 @@ def test_the_first_ask_waits_for_the_device_but_not_for_ever() -> None:
         evidence = attested(institute, intent.id, device("nitro"))
         world.tell(recognising(world[BOARD], **evidence.machines))
         filed = institute.requester.handle(
-            START, IntentFiled(intent, (institute.evidence(intent),), attests=True)
+            START, IntentFiled(intent, (institute.evidence(intent),), expects_evidence=True)
         )
         news = institute.requester.handle(START + 2, UpdatesArrived((NORTH,)))
         assert not any(isinstance(each, SendVoteRequest) for each in (*filed, *news))
-        event = EvidenceArrived(intent.id, evidence.attestation, asks=False) if comes else TimePassed()
+        event = (
+            EvidenceArrived(intent.id, evidence.attestation, force_request=False) if comes else TimePassed()
+        )
         now = START + (3 if comes else EVIDENCE_WAIT_S)
         world.carry(institute.requester, institute.requester.handle(now, event), now, frozenset())
         assert institute.requester.get_tracked_intent(intent.id).permit.body.claims[0].state.tier == (

@@ -22,7 +22,7 @@ from comity.attestation.state_machines.evaluation_context import build_evaluatio
 from comity.attestation.state_machines.vote_request_records import gather_supporting_records
 from comity.protocol.bodies.execution import ScopeEpoch, VoteRequest
 from comity.protocol.bodies.outcome import Need, OutcomeKind
-from comity.protocol.limits import LIFT_SEARCH_MAX
+from comity.protocol.limits import UNBLOCK_SEARCH_MAX
 from comity.protocol.serialization.envelope import SignedRecord
 from world import INSTITUTE, NORTH, RULES, START, World, policy_body
 
@@ -79,7 +79,7 @@ def case_of(world: World, intent: SignedRecord, offered: Sequence[SignedRecord] 
         intent=intent.id,
         t=START,
         epochs=(ScopeEpoch(scope=epoch.coalition, epoch=epoch.id),),
-        relied=tuple(sorted(relied.named)),
+        relied=tuple(sorted(relied.listed)),
         lineage=bool(relied.lineage),
     )
     ask = organization.node.create_verified_record(holdings.directory, body, at=START, subject=(intent.id,))
@@ -96,26 +96,26 @@ def explained(rules: str, *assets: str) -> DeferralExplanation:
 def codes(explanation: DeferralExplanation) -> list[set[str]]:
     return [
         {f"{need.code}:{next(iter(need.parameters.values()), '')}" for need in lift}
-        for lift in explanation.lifts
+        for lift in explanation.unblocking_sets
     ]
 
 
 def modes(explanation: DeferralExplanation) -> list[OutcomeKind]:
-    assert not isinstance(explanation.judgement, EvaluationFault)
-    return [each.outcome.mode for each in explanation.judgement.classes]
+    assert not isinstance(explanation.evaluation, EvaluationFault)
+    return [each.outcome.mode for each in explanation.evaluation.classes]
 
 
 def test_what_executes_needs_no_lift() -> None:
     explanation = explained(BASE, "plain/a")
     assert modes(explanation) == [OutcomeKind.EXECUTE]
-    assert explanation.lifts == ()
+    assert explanation.unblocking_sets == ()
 
 
 def test_what_is_refused_has_no_lift() -> None:
     world = World()
     explanation = explain_deferral(case_of(world, world[NORTH].intent("forbidden/x")))
     assert modes(explanation) == [OutcomeKind.REFUSE]
-    assert explanation.lifts == ()
+    assert explanation.unblocking_sets == ()
 
 
 def test_either_of_two_approvals_lifts() -> None:
@@ -157,10 +157,10 @@ def test_a_refused_class_does_not_hinder_the_lift_of_another() -> None:
 def test_every_lift_is_confirmed_and_minimal() -> None:
     world = World()
     case = case_of(world, world[INSTITUTE].intent("pooled", "guarded"))
-    (lift,) = explain_deferral(case).lifts
+    (lift,) = explain_deferral(case).unblocking_sets
 
     def lifted(needs: Sequence[Need]) -> bool:
-        judgement = evaluate_vote_request(replace(case, granted=assume_needs_met(needs)))
+        judgement = evaluate_vote_request(replace(case, assumed_needs=assume_needs_met(needs)))
         assert not isinstance(judgement, EvaluationFault)
         return all(each.outcome.mode is not OutcomeKind.DEFER for each in judgement.classes)
 
@@ -179,7 +179,7 @@ unless {{ context.approvals.contains("{name}") }};
         for name in ("a", "b", "c", "d")
     )
     explanation = explained(rules, "plain/a")
-    assert explanation.lifts == ()
+    assert explanation.unblocking_sets == ()
     assert explanation.complete
 
 
@@ -197,13 +197,13 @@ unless {{ context.approvals.contains("{name}") }};
     judged: list[AssumedNeeds] = []
 
     def counted(case: EvaluationContext) -> Any:
-        judged.append(case.granted)
+        judged.append(case.assumed_needs)
         return evaluate_vote_request(case)
 
     monkeypatch.setattr(explaining, "evaluate_vote_request", counted)
     explanation = explained(rules, "plain/a")
     assert not explanation.complete
-    assert len(judged) == LIFT_SEARCH_MAX
+    assert len(judged) == UNBLOCK_SEARCH_MAX
 
 
 @pytest.mark.parametrize(
@@ -230,7 +230,7 @@ def test_the_highest_tier_is_supposed() -> None:
 def test_a_supposition_never_reaches_a_vote() -> None:
     world = World()
     case = case_of(world, world[INSTITUTE].intent("pooled"))
-    assert case.granted == AssumedNeeds()
-    assert msgspec.json.encode(evaluate_vote_request(case).working) == msgspec.json.encode(
-        explain_deferral(case).judgement.working
+    assert case.assumed_needs == AssumedNeeds()
+    assert msgspec.json.encode(evaluate_vote_request(case).trace) == msgspec.json.encode(
+        explain_deferral(case).evaluation.trace
     )

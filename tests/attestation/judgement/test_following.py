@@ -107,9 +107,9 @@ def kept(group: PartitionGroup, judged: GroupEvaluation) -> list[str]:
 def under(case: Any, *policies: Any) -> GroupEvaluation:
     edition = case.governance.edition
     bundles = tuple(CompiledPolicy(bytes(32), each, compile_rules(each.rules), edition) for each in policies)
-    return evaluate_vote_request(replace(case, governance=replace(case.governance, bundles=bundles))).classes[
-        0
-    ]
+    return evaluate_vote_request(
+        replace(case, governance=replace(case.governance, policies=bundles))
+    ).classes[0]
 
 
 @pytest.fixture
@@ -319,7 +319,7 @@ def test_a_stricter_policy_reaches_the_columns_that_a_class_has_followed(clinic:
     stricter = policy_body(RULES, assets=(entry("a", "outgoing"), *ENTRIES))
     bundles = (CompiledPolicy(bytes(32), stricter, compile_rules(RULES), Edition.THIRD),)
     assert find_newly_withheld_columns(
-        holdings, replace(holdings.get_governance(), bundles=bundles), made
+        holdings, replace(holdings.get_governance(), policies=bundles), made
     ) == ("name",)
 
 
@@ -372,6 +372,6 @@ def test_a_stricter_policy_reaches_the_columns_that_a_wildcard_matches() -> None
     for edition, columns in ((Edition.FOURTH, ("work_email",)), (Edition.THIRD, ())):
         bundles = (CompiledPolicy(bytes(32), stricter, compile_rules(RULES), edition),)
         assert (
-            find_newly_withheld_columns(holdings, replace(holdings.get_governance(), bundles=bundles), made)
+            find_newly_withheld_columns(holdings, replace(holdings.get_governance(), policies=bundles), made)
             == columns
         )

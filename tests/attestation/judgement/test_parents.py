@@ -90,7 +90,7 @@ def test_the_record_of_a_child_names_its_parent_and_nothing_else(
     child = north.actuate(permits[1], 1, inputs=(north.actuate(permits[permit], index).id,))
     share(world, NORTH, INSTITUTE)
     tracked = world.decide(institute.intent("plain/read", inputs=(child.id,)))
-    assert tracked.standing == standing
+    assert tracked.status == standing
     assert {cause.code for cause in tracked.causes} <= {"lineage_wrong"}
 
 

@@ -101,7 +101,7 @@ def test_a_name_that_is_too_long_is_left_out_and_harms_nobody() -> None:
     made = institute.actuate(permit_of(world, institute.intent(groups=(group,))))
     institute.holdings.admit([institute.checked(made.id, "y" * 200), institute.checked(made.id, "z")])
     tracked = world.decide(institute.intent("plain/a", inputs=(made.id,), run="2"))
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
 
 
 @pytest.mark.parametrize("kind", ["observation", "verification"])
@@ -117,4 +117,4 @@ def test_a_good_word_falls_with_the_credential_of_who_said_it(kind: str) -> None
     heard = ("observation", NORTH, 9)
     assert heard in asked.working().supports
     judged = asked.judged([north.revoke(credential.id)])
-    assert heard not in judged.working.classes[0].supports
+    assert heard not in judged.trace.classes[0].supports

@@ -12,7 +12,7 @@ from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.evaluation.recognition import accept_voucher
 from comity.attestation.state_machines.voucher_lookup import iter_valid_vouchers
-from comity.attestation.state_machines.voucher_planning import RENEW_S, SMALL_MAX
+from comity.attestation.state_machines.voucher_planning import RENEW_BEFORE_EXPIRY_S, SURPLUS_VOUCHERS_MAX
 from comity.node.messages.coded_reasons import convert_cause_to_reason
 from comity.protocol.bodies.execution import Crossing, OutputPartition, PartitionGroup
 from comity.protocol.bodies.governance import Revocation
@@ -83,7 +83,7 @@ def story():
 
 
 def codes(tracked):
-    return tracked.standing, {cause.code for cause in tracked.causes} - {"not_admitted"}
+    return tracked.status, {cause.code for cause in tracked.causes} - {"not_admitted"}
 
 
 MISSING = ("deferred", {"voucher_missing"})
@@ -309,7 +309,7 @@ def test_a_word_of_a_liar_does_not_spoil_a_voucher(story):
     honest = answer_of(story.border.lower[SOUTH], collection.request, START)
     for answer in (honest, RecordsFrame((b"a", b"b")), RecordsFrame((bytes(40_000),) * 2), RecordsFrame()):
         collection.handle_response(EAST, answer)
-    assert collection.words == {}
+    assert collection.signatures == {}
     story.border.fill(collection, down=(EAST, WEST))
     assert (
         collection.describe_missing_signatures().parameters["members"]
@@ -392,8 +392,8 @@ def test_if_the_carrier_is_silent_no_step_reads_the_data_after_a_day(story):
     late = story.pooled(regional, now=START + VOUCHER_S - 100)
     assert late.permit.body.expires < START + VOUCHER_S
     assert codes(story.pooled(regional, now=START + VOUCHER_S)) == MISSING
-    assert story.border.carry(story.wanted, now=START + RENEW_S - 100) == []
-    assert len(story.border.carry(story.wanted, now=START + RENEW_S)) == 1
+    assert story.border.carry(story.wanted, now=START + RENEW_BEFORE_EXPIRY_S - 100) == []
+    assert len(story.border.carry(story.wanted, now=START + RENEW_BEFORE_EXPIRY_S)) == 1
     assert story.pooled(regional, now=START + VOUCHER_S + 1).standing == "permitted"
     # What was made stays verifiable.
     pooled = upper[INSTITUTE].actuate(late.permit.record)
@@ -403,7 +403,7 @@ def test_if_the_carrier_is_silent_no_step_reads_the_data_after_a_day(story):
         {ENGINE: Edition.FOURTH},
     )
     assert (report.level, report.crossed_into) == ("re-judged", ())
-    assert [(each.asset, each.by.quorum.signers) for each in report.vouched] == [
+    assert [(each.asset, each.voucher.quorum.signers) for each in report.vouched] == [
         (f"{NORTH}/shared/regional", (NORTH, SOUTH, EAST))
     ]
 
@@ -420,14 +420,15 @@ def test_a_version_that_is_no_longer_good_gets_no_voucher_and_loses_its_own(why)
     share(region, SOUTH, EAST)
     share(region, SOUTH, NORTH)
     request = story.border.carrier.plan_vouchers(
-        story.border.carrier.check_crossings([story.wanted], START + RENEW_S), START + RENEW_S
+        story.border.carrier.check_crossings([story.wanted], START + RENEW_BEFORE_EXPIRY_S),
+        START + RENEW_BEFORE_EXPIRY_S,
     )[0].request
     region.tell(
         region[SOUTH].revoke(agreed.id)
         if why == "not agreed"
         else region[SOUTH].verified(wrong, outcome="failed")
     )
-    assert answer_of(region[EAST], request, START + RENEW_S).code == "not_vouched"
+    assert answer_of(region[EAST], request, START + RENEW_BEFORE_EXPIRY_S).code == "not_vouched"
     assert story.border.carry(story.wanted) == []
     assert codes(story.pooled(regional)) == MISSING
 
@@ -475,7 +476,9 @@ def test_the_upper_coalition_learns_no_destination_that_it_has_not_named(story):
 
 
 def test_many_small_vouchers_become_one(story):
-    wanted = [replace(story.wanted, asset=f"{NORTH}/shared/{number}") for number in range(SMALL_MAX + 2)]
+    wanted = [
+        replace(story.wanted, asset=f"{NORTH}/shared/{number}") for number in range(SURPLUS_VOUCHERS_MAX + 2)
+    ]
     assert [len(story.border.carry(each)) for each in wanted] == [1] * len(wanted)
     (joined,) = story.border.carry(*wanted, now=START + 1)
     assert len(decode_body(joined).statement.entries) == len(wanted)

@@ -9,8 +9,8 @@ from random import Random
 import pytest
 
 from comity.attestation.logs.notes import (
-    COSIGNS,
-    SIGNS,
+    COSIGNATURE_KEY_TYPE,
+    SIGNATURE_KEY_TYPE,
     SignatureLine,
     SignedNote,
     Verifier,
@@ -31,8 +31,8 @@ from made_logs import COALITION, KEY, MEMBER, ORIGIN, OTHER_KEY, certificate, fl
 (ROOT,) = ids(1)
 SIGNED = signed(7, ROOT)
 LOG, WITNESS = (
-    Verifier(ORIGIN, SIGNS, KEY.public_key),
-    Verifier("witness.example", COSIGNS, OTHER_KEY.public_key),
+    Verifier(ORIGIN, SIGNATURE_KEY_TYPE, KEY.public_key),
+    Verifier("witness.example", COSIGNATURE_KEY_TYPE, OTHER_KEY.public_key),
 )
 AT = 1_800_000_000
 LINE = cosign(SIGNED.note, WITNESS.name, OTHER_KEY, AT)
@@ -119,7 +119,7 @@ def test_only_the_first_line_of_a_key_counts():
 
 
 def test_a_key_verifies_only_signatures_of_its_type():
-    signs, cosigns = replace(WITNESS, type=SIGNS), replace(LOG, type=COSIGNS)
+    signs, cosigns = replace(WITNESS, type=SIGNATURE_KEY_TYPE), replace(LOG, type=COSIGNATURE_KEY_TYPE)
     note = SignedNote(NOTE.text, (replace(NOTE.lines[0], key_id=cosigns.id), replace(LINE, key_id=signs.id)))
     assert (note.is_signed_by(cosigns), note.find_valid_cosignature(signs)) == (False, None)
 
@@ -151,7 +151,7 @@ def test_only_the_member_and_the_key_of_an_origin_sign_its_checkpoints():
 
 def test_the_longest_origin_fits_a_parameter_and_verifies():
     member = ".".join(["m" * 56] * 4)
-    origin = build_log_origin(member, COALITION, KEY.public_key, anew=10**12 - 1)
+    origin = build_log_origin(member, COALITION, KEY.public_key, reset_at=10**12 - 1)
     assert len(origin) <= NAME_BYTES_MAX
     assert verify_checkpoint(signed(7, ROOT, origin).note.to_bytes(), [certificate(member=member)])
 

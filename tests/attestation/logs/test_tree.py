@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from comity.attestation.logs.tree import (
-    EMPTY,
+    EMPTY_ROOT,
     IncrementalMerkleTree,
     build_consistency_proof,
     build_inclusion_proof,
@@ -68,11 +68,11 @@ def test_only_the_proof_of_the_rfc_shows_consistency(places):
 
 def test_every_tree_continues_the_empty_tree_which_has_one_root():
     (root,) = ids(1)
-    assert is_consistent(0, 5, [], EMPTY, root)
-    assert is_consistent(0, 0, [], EMPTY, EMPTY)
-    assert not is_consistent(0, 5, [root], EMPTY, root)
+    assert is_consistent(0, 5, [], EMPTY_ROOT, root)
+    assert is_consistent(0, 0, [], EMPTY_ROOT, EMPTY_ROOT)
+    assert not is_consistent(0, 5, [root], EMPTY_ROOT, root)
     assert not is_consistent(0, 5, [], root, root)
-    assert not is_consistent(0, 0, [], EMPTY, root)
+    assert not is_consistent(0, 0, [], EMPTY_ROOT, root)
 
 
 def test_a_byte_cannot_move_from_one_hash_to_its_neighbour():

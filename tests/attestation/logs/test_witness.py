@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from comity.attestation.logs.notes import Checkpoint
-from comity.attestation.logs.tree import EMPTY, build_consistency_proof, compute_roots_from_proof
+from comity.attestation.logs.tree import EMPTY_ROOT, build_consistency_proof, compute_roots_from_proof
 from comity.attestation.logs.witness import (
     AddCheckpointRequest,
     build_fork_proof,
@@ -54,7 +54,7 @@ def test_a_witness_cosigns_only_a_tree_that_continues_the_one_it_holds():
 def test_the_first_checkpoint_comes_from_the_size_zero_without_a_proof():
     new, first = over(LEAVES).checkpoint, AddCheckpointRequest(0, (), b"")
     assert can_cosign(None, first, new)
-    assert can_cosign(None, first, Checkpoint(ORIGIN, 0, EMPTY))
+    assert can_cosign(None, first, Checkpoint(ORIGIN, 0, EMPTY_ROOT))
     assert not can_cosign(None, first, Checkpoint(ORIGIN, 0, new.root))
     assert not can_cosign(None, AddCheckpointRequest(0, (new.root,), b""), new)
     assert not can_cosign(None, AddCheckpointRequest(new.size, (), b""), new)

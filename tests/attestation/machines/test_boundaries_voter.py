@@ -19,7 +19,7 @@ from comity.attestation.state_machines.voter import (
 )
 from comity.protocol.bodies.execution import ScopeEpoch, VoteRequest
 from comity.protocol.bodies.outcome import OutcomeKind
-from comity.protocol.limits import ASK_AHEAD_S, ASK_PAST_S, FETCH_IDS_MAX, START_MARGIN_S
+from comity.protocol.limits import FETCH_IDS_MAX, START_MARGIN_S, VOTE_REQUEST_AHEAD_S, VOTE_REQUEST_PAST_S
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
 from world import ENGINES, NORTH, SOUTH, START, World
@@ -76,10 +76,10 @@ def door() -> Door:
 @pytest.mark.parametrize(
     ("now", "said"),
     [
-        (START + ASK_PAST_S, "vote"),
-        (START + ASK_PAST_S + 1, "clock"),
-        (START - ASK_AHEAD_S, "vote"),
-        (START - ASK_AHEAD_S - 1, "clock"),
+        (START + VOTE_REQUEST_PAST_S, "vote"),
+        (START + VOTE_REQUEST_PAST_S + 1, "clock"),
+        (START - VOTE_REQUEST_AHEAD_S, "vote"),
+        (START - VOTE_REQUEST_AHEAD_S - 1, "clock"),
     ],
 )
 def test_t_lies_around_the_voters_clock_to_the_second(door: Door, now: int, said: str) -> None:

@@ -20,7 +20,7 @@ from comity.protocol.bodies.contradictions import (
     get_accused_members,
 )
 from comity.protocol.errors import VerificationError
-from comity.protocol.limits import ACTUATION_BYTES_MAX, ASK_BODY_BYTES_MAX, VOTE_BYTES_MAX
+from comity.protocol.limits import MATERIALIZATION_BYTES_MAX, VOTE_BYTES_MAX, VOTE_REQUEST_BODY_BYTES_MAX
 from comity.protocol.serialization.encoding import decode_value, encode
 from comity.protocol.serialization.envelope import (
     SignedRecord,
@@ -279,9 +279,11 @@ def test_two_of_the_largest_fit_into_a_proof(story: Story) -> None:
 
 def padded(record: SignedRecord, author: Organization, extra: int) -> SignedRecord:
     """The record with one field more, so that its body is as long as may be; with -1 a byte longer."""
-    limit = {"vote": VOTE_BYTES_MAX, "ask": ASK_BODY_BYTES_MAX, "actuation": ACTUATION_BYTES_MAX}[
-        record.header.kind
-    ]
+    limit = {
+        "vote": VOTE_BYTES_MAX,
+        "ask": VOTE_REQUEST_BODY_BYTES_MAX,
+        "actuation": MATERIALIZATION_BYTES_MAX,
+    }[record.header.kind]
     fields: Any = decode_value(record.body_bytes or b"", limit)
     # A length takes more bytes from 65,536 on.
     usual = 300 if limit <= 65_536 else 70_000

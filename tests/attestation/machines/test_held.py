@@ -9,7 +9,7 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.evaluation.approvals import DECLINED
 from comity.attestation.state_machines.requester import (
-    RETURNS_MAX,
+    RECONNECT_RETRIES_MAX,
     Effect,
     Event,
     IntentFiled,
@@ -27,7 +27,12 @@ from comity.attestation.state_machines.tracked_intent import IntentStatus, Track
 from comity.attestation.state_machines.vote_request_records import VOTES_WAIT_S
 from comity.attestation.state_machines.voter import Voter
 from comity.protocol.bodies.execution import Observation, VoteRequest
-from comity.protocol.limits import ASK_AGE_S_MAX, ASK_BACKOFF_S_MAX, ASK_BACKOFF_S_MIN, ASKS_PER_INTENT_MAX
+from comity.protocol.limits import (
+    VOTE_REQUEST_AGE_S_MAX,
+    VOTE_REQUEST_BACKOFF_S_MAX,
+    VOTE_REQUEST_BACKOFF_S_MIN,
+    VOTE_REQUESTS_PER_INTENT_MAX,
+)
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 from world import BOARD, NORTH, SOUTH, START, World
@@ -86,7 +91,7 @@ class Waiting:
         return found
 
     def standing(self) -> IntentStatus:
-        return self.tracked.standing
+        return self.tracked.status
 
     def asks(self) -> list[int]:
         bodies = [decode_body(record) for record in self.stored if record.header.kind == "ask"]
@@ -105,7 +110,7 @@ class Waiting:
         organization.requester = self.requester = Requester(organization.node, organization.holdings, started)
         organization.voter = Voter(organization.node, organization.holdings, started)
         self.wakes = []
-        self.tell(IntentFiled(self.intent, after=max(self.asks()), asks=len(self.asks())))
+        self.tell(IntentFiled(self.intent, after=max(self.asks()), request_count=len(self.asks())))
 
 
 def tell_of_officer(world: World) -> None:
@@ -143,34 +148,34 @@ def awaiting_approval(*down: str) -> tuple[Waiting, World]:
 
 
 def test_two_stopped_members_hold_an_intent_and_are_named(held: Waiting) -> None:
-    assert held.tracked.standing == "asking"
-    held.past(lambda: held.tracked.standing != "asking")
-    assert (held.tracked.standing, held.now) == ("held", START + VOTES_WAIT_S)
+    assert held.tracked.status == "asking"
+    held.past(lambda: held.tracked.status != "asking")
+    assert (held.tracked.status, held.now) == ("held", START + VOTES_WAIT_S)
     (cause,) = held.tracked.causes
     assert (cause.code, dict(cause.parameters)) == ("no_quorum", {"votes": 2, "quorum": 3})
     assert set(held.world.members) - set(held.tracked.votes) == {SOUTH, BOARD}
 
 
 def test_a_withdrawn_intent_is_asked_for_no_more_and_one_that_is_decided_stays_so(held: Waiting) -> None:
-    held.past(lambda: held.tracked.standing == "held")
+    held.past(lambda: held.tracked.status == "held")
     asked = len(held.asked)
     held.tell(IntentWithdrawn(held.intent.id))
     held.tell(UpdatesArrived((SOUTH, BOARD)))
     held.tell(RevoteRequested(held.intent.id))
     held.past(lambda: False)
-    assert (held.tracked.standing, held.settled[-1], len(held.asked)) == ("withdrawn", "withdrawn", asked)
+    assert (held.tracked.status, held.settled[-1], len(held.asked)) == ("withdrawn", "withdrawn", asked)
     decided = Waiting()
     decided.file()
-    assert decided.tracked.standing == "permitted"
+    assert decided.tracked.status == "permitted"
     decided.tell(IntentWithdrawn(decided.intent.id))
-    assert decided.tracked.standing == "permitted"
+    assert decided.tracked.status == "permitted"
 
 
 @pytest.mark.slow
 def test_a_held_intent_is_asked_for_with_growing_pauses_and_fifty_times(held: Waiting) -> None:
-    held.past(lambda: held.tracked.standing == "expired")
-    assert held.asked == list(schedule(ASKS_PER_INTENT_MAX))
-    assert (PAUSES[0], PAUSES[-1]) == (ASK_BACKOFF_S_MIN, ASK_BACKOFF_S_MAX)
+    held.past(lambda: held.tracked.status == "expired")
+    assert held.asked == list(schedule(VOTE_REQUESTS_PER_INTENT_MAX))
+    assert (PAUSES[0], PAUSES[-1]) == (VOTE_REQUEST_BACKOFF_S_MIN, VOTE_REQUEST_BACKOFF_S_MAX)
     # It says so when the last ask was not answered, and not a pause later.
     assert held.now == START + held.asked[-1] + VOTES_WAIT_S
     assert held.settled[-1] == "expired"
@@ -180,26 +185,26 @@ def test_a_held_intent_is_asked_for_with_growing_pauses_and_fifty_times(held: Wa
     for event in (UpdatesArrived((SOUTH, BOARD)), RevoteRequested(held.intent.id), TimePassed()):
         held.now += 10_000
         held.tell(event)
-    assert len(held.asked) == ASKS_PER_INTENT_MAX
+    assert len(held.asked) == VOTE_REQUESTS_PER_INTENT_MAX
 
 
 def test_a_held_intent_goes_on_by_itself_at_the_next_ask(held: Waiting) -> None:
     held.past(lambda: len(held.asked) == 4)
-    held.past(lambda: held.tracked.standing == "held")
+    held.past(lambda: held.tracked.status == "held")
     held.down = frozenset({SOUTH})
-    held.past(lambda: held.tracked.standing not in ("held", "asking"))
-    assert held.tracked.standing == "permitted"
+    held.past(lambda: held.tracked.status not in ("held", "asking"))
+    assert held.tracked.status == "permitted"
     assert held.asked == list(schedule(5))
 
 
 def test_a_member_that_becomes_reachable_is_asked_at_once_under_the_same_intent(held: Waiting) -> None:
     held.past(lambda: len(held.asked) == 8)
-    held.past(lambda: held.tracked.standing == "held")
+    held.past(lambda: held.tracked.status == "held")
     held.now += 100
     held.down = frozenset({BOARD})
     held.tell(UpdatesArrived((SOUTH,)))
     assert held.asked[-1] == held.now - START
-    assert held.tracked.standing == "permitted"
+    assert held.tracked.status == "permitted"
     assert held.tracked.permit is not None
     assert held.tracked.permit.body.intent == held.intent.id
 
@@ -209,15 +214,15 @@ def test_who_is_back_while_votes_are_waited_for_is_asked_after_that(held: Waitin
     held.now += 2
     held.down = frozenset({BOARD})
     held.tell(UpdatesArrived((SOUTH,)))
-    assert (held.tracked.standing, len(held.asked)) == ("asking", 8)
-    held.past(lambda: held.tracked.standing != "asking")
+    assert (held.tracked.status, len(held.asked)) == ("asking", 8)
+    held.past(lambda: held.tracked.status != "asking")
     assert held.standing() == "permitted"
     assert held.asked[8] - held.asked[7] == VOTES_WAIT_S
 
 
 def test_who_is_back_and_does_not_vote_shortens_no_pause(held: Waiting) -> None:
     held.past(lambda: len(held.asked) == 4)
-    held.past(lambda: held.tracked.standing == "held")
+    held.past(lambda: held.tracked.status == "held")
     held.now += 30
     held.tell(UpdatesArrived((SOUTH,)))
     assert len(held.asked) == 5
@@ -232,51 +237,51 @@ def test_a_member_that_comes_and_goes_uses_up_no_asks(held: Waiting) -> None:
         held.now += 60
         held.past(lambda: min(held.wakes, default=0.0) > held.now)
         held.tell(UpdatesArrived((SOUTH,)))
-    assert len(held.asked) <= 300 * 60 / ASK_BACKOFF_S_MAX + len(PAUSES) + RETURNS_MAX
-    assert held.tracked.returns == {SOUTH: RETURNS_MAX}
+    assert len(held.asked) <= 300 * 60 / VOTE_REQUEST_BACKOFF_S_MAX + len(PAUSES) + RECONNECT_RETRIES_MAX
+    assert held.tracked.reconnections == {SOUTH: RECONNECT_RETRIES_MAX}
     # Another one is waited for none the less.
-    held.past(lambda: held.tracked.standing == "held")
+    held.past(lambda: held.tracked.status == "held")
     held.down = frozenset({SOUTH})
     held.now += 2
     held.tell(UpdatesArrived((BOARD,)))
     (tracked,) = held.requester.list_tracked_intents()
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
 
 
 def test_an_intent_that_all_have_voted_on_expires_after_seven_days() -> None:
     """Nobody is silent, so nobody is asked again; nothing but its age ends it."""
     held = Waiting()
     held.file(held.world[NORTH].intent("pooled"))
-    assert held.tracked.standing == "deferred"
-    held.past(lambda: held.tracked.standing == "expired")
-    assert (held.settled[-1], held.now) == ("expired", START + ASK_AGE_S_MAX + 1)
+    assert held.tracked.status == "deferred"
+    held.past(lambda: held.tracked.status == "expired")
+    assert (held.settled[-1], held.now) == ("expired", START + VOTE_REQUEST_AGE_S_MAX + 1)
     assert held.asked == [0.0]
     # What it waited for is still said.
     assert [need.code for need in held.tracked.needs] == ["approval"]
 
 
 def test_news_after_seven_days_opens_nothing(held: Waiting) -> None:
-    held.past(lambda: held.tracked.standing == "held")
-    held.now = START + ASK_AGE_S_MAX + 1.0
+    held.past(lambda: held.tracked.status == "held")
+    held.now = START + VOTE_REQUEST_AGE_S_MAX + 1.0
     held.tell(UpdatesArrived((SOUTH, BOARD)))
-    assert (held.tracked.standing, len(held.asked)) == ("expired", 1)
+    assert (held.tracked.status, len(held.asked)) == ("expired", 1)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("asks", [1, 3, 7])
 def test_a_restart_keeps_the_count_of_asks_and_the_length_of_pauses(held: Waiting, asks: int) -> None:
     held.past(lambda: len(held.asked) == asks)
-    held.past(lambda: held.tracked.standing == "held")
+    held.past(lambda: held.tracked.status == "held")
     held.restart()
     # It asks at once: what the members had said is forgotten.
     assert held.asked[-1] == held.now - START
-    assert held.tracked.asks == asks + 1
+    assert held.tracked.request_count == asks + 1
     assert len(set(held.asks())) == asks + 1
-    held.past(lambda: held.tracked.standing == "expired")
+    held.past(lambda: held.tracked.status == "expired")
     gaps = [later - earlier for earlier, later in zip(held.asked, held.asked[1:], strict=False)]
     wanted = [VOTES_WAIT_S + PAUSES[min(i, len(PAUSES) - 1)] for i in range(len(gaps))]
     assert gaps[asks:] == wanted[asks:]
-    assert len(held.asked) == ASKS_PER_INTENT_MAX
+    assert len(held.asked) == VOTE_REQUESTS_PER_INTENT_MAX
 
 
 def test_a_process_that_is_long_in_beginning_waits_for_votes_from_when_it_runs(held: Waiting) -> None:
@@ -292,11 +297,11 @@ def test_a_process_that_is_long_in_beginning_waits_for_votes_from_when_it_runs(h
 
 @pytest.mark.slow
 def test_who_restarts_again_and_again_asks_fifty_times_in_all(held: Waiting) -> None:
-    for _ in range(2 * ASKS_PER_INTENT_MAX):
-        held.past(lambda: held.tracked.standing != "asking")
+    for _ in range(2 * VOTE_REQUESTS_PER_INTENT_MAX):
+        held.past(lambda: held.tracked.status != "asking")
         held.restart()
-    assert held.tracked.standing == "expired"
-    assert len(held.asked) == ASKS_PER_INTENT_MAX
+    assert held.tracked.status == "expired"
+    assert len(held.asked) == VOTE_REQUESTS_PER_INTENT_MAX
 
 
 def test_an_approval_that_an_unmet_need_named_opens_a_new_t() -> None:
@@ -307,7 +312,7 @@ def test_an_approval_that_an_unmet_need_named_opens_a_new_t() -> None:
     assert len(held.asked) == 1
     world.tell(world[SOUTH].approve("operator/dpo", held.intent), only=(NORTH,))
     held.tell(UpdatesArrived())
-    assert (held.tracked.standing, len(held.asked)) == ("permitted", 2)
+    assert (held.tracked.status, len(held.asked)) == ("permitted", 2)
 
 
 def test_what_is_made_together_waits_for_the_approval_of_a_part_of_it() -> None:
@@ -338,13 +343,13 @@ def test_what_is_made_together_waits_for_nothing_where_a_part_of_it_is_refused()
 def test_an_approval_that_comes_while_votes_are_waited_for_counts_after_that() -> None:
     """Nobody tells of it twice, and only the board is silent, on which nothing depends."""
     held, world = awaiting_approval(BOARD)
-    assert held.tracked.standing == "asking"
+    assert held.tracked.status == "asking"
     held.now += 1
     world.tell(world[SOUTH].approve("operator/dpo", held.intent), only=(NORTH,))
     held.tell(UpdatesArrived())
     held.past(lambda: len(held.asked) == 2)
     assert held.asked == [0.0, VOTES_WAIT_S]
-    held.past(lambda: held.tracked.standing != "asking")
+    held.past(lambda: held.tracked.status != "asking")
     assert held.standing() == "permitted"
 
 
@@ -373,8 +378,8 @@ def test_what_speaks_against_an_intent_decides_it_also_where_others_hear_of_it_l
     failed = world[NORTH].observe(held.intent.id, "failed")
     world.tell(failed, only=(NORTH,))
     held.tell(UpdatesArrived())
-    assert (held.tracked.standing, len(held.asked)) == ("deferred", 2)
+    assert (held.tracked.status, len(held.asked)) == ("deferred", 2)
     world.tell(failed)
-    held.now += ASK_BACKOFF_S_MIN
+    held.now += VOTE_REQUEST_BACKOFF_S_MIN
     held.tell(TimePassed())
-    assert (held.tracked.standing, len(held.asked)) == ("refused", 3)
+    assert (held.tracked.status, len(held.asked)) == ("refused", 3)

@@ -32,7 +32,7 @@ def test_answers_that_came_while_this_node_judged_count() -> None:
         requester.handle(late, vote_of(world, member, ask))
     tracked = requester.get_tracked_intent(intent.id)
     assert tracked is not None
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
 
 
 def test_a_member_that_still_receives_lineage_is_asked_again_soon() -> None:
@@ -48,6 +48,6 @@ def test_a_member_that_still_receives_lineage_is_asked_again_soon() -> None:
         )
         now += VOTES_WAIT_S
         requester.handle(now, TimePassed())
-        assert (tracked.standing, tracked.ask_next) == ("held", now + START_MARGIN_S + 1)
+        assert (tracked.status, tracked.next_request_at) == ("held", now + START_MARGIN_S + 1)
         now += START_MARGIN_S + 1
         effects = requester.handle(now, TimePassed())

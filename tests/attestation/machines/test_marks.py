@@ -57,17 +57,17 @@ def test_what_was_made_before_stands_where_no_rule_minds() -> None:
     revocation = world[NORTH].revoke(credential(world, NORTH).id)
     world.tell(revocation)
     tracked = asked(world, made)
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
     # The voters knew, and say so: whoever judges again knows, too.
     assert all(vote.body.adverse == (revocation.id,) for vote in tracked.votes.values())
 
 
 def test_a_rule_may_ask_for_more_where_an_input_is_marked() -> None:
     world, made = consumer(WARY)
-    assert asked(world, made).standing == "permitted"
+    assert asked(world, made).status == "permitted"
     world.tell(world[NORTH].revoke(credential(world, NORTH).id))
     tracked = asked(world, made, "again")
-    assert tracked.standing == "deferred"
+    assert tracked.status == "deferred"
     assert "input_marked_unseen" in codes(tracked)
 
 
@@ -76,7 +76,7 @@ def test_one_voter_that_knows_of_a_revocation_marks_for_itself() -> None:
     world, made = consumer(WARY)
     world.tell(world[NORTH].revoke(credential(world, NORTH).id), only=[BOARD])
     tracked = asked(world, made)
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
     assert tracked.votes[BOARD].body.judgements[0].outcome.mode == "defer"
 
 
@@ -85,7 +85,7 @@ def test_nobody_marks_what_another_made(who: str) -> None:
     world, made = consumer(WARY)
     world.tell(world[who].revoke(credential(world, NORTH).id))
     tracked = asked(world, made)
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
     assert all(vote.body.adverse == () for vote in tracked.votes.values())
 
 
@@ -106,7 +106,7 @@ def test_a_link_above_that_was_taken_back_marks_what_was_made_below() -> None:
     intent = north.intent("plain/base", who="agent/maker", run="agent")
     made = north.actuate(permit_of(world, intent, north.ticket("agent/maker", ["plain/base"], run="agent")))
     share(world, NORTH, INSTITUTE)
-    assert asked(world, made.id).standing == "permitted"
+    assert asked(world, made.id).status == "permitted"
     world.tell(north.revoke(north.credentials["operator/lead"][1].id))
     assert "input_marked_unseen" in codes(asked(world, made.id, "again"))
 
@@ -152,7 +152,7 @@ def test_what_was_made_from_something_wrong_stands_and_is_marked(rules: str) -> 
     said = mark(world, NORTH, made)
     world.tell(said)
     tracked = asked(world, made)
-    assert tracked.standing == ("deferred" if rules == WARY else "permitted")
+    assert tracked.status == ("deferred" if rules == WARY else "permitted")
     assert ("input_marked_unseen" in codes(tracked)) == (rules == WARY)
     assert all(vote.body.adverse == (said.id,) for vote in tracked.votes.values())
 
@@ -162,7 +162,7 @@ def test_only_the_writer_and_owners_mark_what_was_made(who: str) -> None:
     world, made = consumer(WARY)
     world.tell(mark(world, who, made))
     tracked = asked(world, made)
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
     assert all(vote.body.adverse == () for vote in tracked.votes.values())
 
 
@@ -170,14 +170,14 @@ def test_a_mark_that_was_taken_back_marks_nothing() -> None:
     world, made = consumer(WARY)
     said = mark(world, NORTH, made)
     world.tell(said, world[NORTH].revoke(said.id))
-    assert asked(world, made).standing == "permitted"
+    assert asked(world, made).status == "permitted"
 
 
 def test_a_mark_said_often_fills_no_vote() -> None:
     world, made = consumer(RULES)
     world.tell(*(mark(world, NORTH, made, weight) for weight in range(ADVERSE_PER_VOTE_MAX + 8)))
     tracked = asked(world, made)
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
     assert all(len(vote.body.adverse) == 1 for vote in tracked.votes.values())
 
 
@@ -187,14 +187,14 @@ def test_a_mark_of_what_is_no_version_says_what_every_report_does() -> None:
     intent = world[INSTITUTE].intent("plain/used", inputs=(made,))
     world.tell(mark(world, INSTITUTE, intent.id))
     tracked = world.decide(intent)
-    assert tracked.standing == "refused"
+    assert tracked.status == "refused"
     assert "observation_disputed" in codes(tracked)
 
 
 def test_another_dispute_beside_a_mark_bars_as_ever() -> None:
     world, made = consumer(RULES)
     world.tell(mark(world, NORTH, made), world[NORTH].observe(made, "disputed"))
-    assert asked(world, made).standing == "refused"
+    assert asked(world, made).status == "refused"
 
 
 def test_a_stranger_judges_the_use_of_something_marked_again() -> None:
@@ -259,7 +259,7 @@ def test_a_version_with_more_than_policy_allows_by_now_is_not_put_back(
     version = institute.holdings.get(previous)
     assert version is not None
     answer = retract_failed_version(
-        institute.holdings, institute.node, version, START + 9, is_newest=True, is_cleared=bool
+        institute.holdings, institute.node, version, START + 9, is_newest=True, passes_access_check=bool
     )
     assert answer is not None
     assert answer.header.outcome == outcome
@@ -289,7 +289,7 @@ def test_a_version_is_rolled_back_where_its_own_class_can_be() -> None:
         version = institute.holdings.get(made)
         assert version is not None
         answer = retract_failed_version(
-            institute.holdings, institute.node, version, START + 9, is_newest=True, is_cleared=bool
+            institute.holdings, institute.node, version, START + 9, is_newest=True, passes_access_check=bool
         )
         outcomes.append(answer.header.outcome if answer is not None else None)
     assert outcomes == ["rolled_back", "quarantined"]

@@ -47,7 +47,7 @@ def test_an_intent_that_waits_is_asked_again_under_the_next_epoch() -> None:
     world.carry(north.requester, effects, START + 20, frozenset())
     tracked = north.requester.get_tracked_intent(intent.id)
     assert tracked is not None
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
 
 
 def test_members_that_learn_of_an_epoch_a_moment_later_are_asked_again_soon() -> None:
@@ -63,4 +63,4 @@ def test_members_that_learn_of_an_epoch_a_moment_later_are_asked_again_soon() ->
     now = START + 20
     world.carry(north.requester, north.requester.handle(now, UpdatesArrived()), now, frozenset())
     assert set(tracked.declined.values()) == {"epoch_other"}
-    assert tracked.ask_next == now + START_MARGIN_S + 1
+    assert tracked.next_request_at == now + START_MARGIN_S + 1

@@ -30,7 +30,7 @@ when { resource.column_class == "checked" } unless { context.input_checks.contai
 
 def under(governance: Governance, policy: Policy) -> Governance:
     compiled = CompiledPolicy(digest_of(policy), policy, compile_rules(policy.rules), Edition.THIRD)
-    return replace(governance, bundles=(compiled,))
+    return replace(governance, policies=(compiled,))
 
 
 def classed(rules: str = RULES, **classes: str) -> Policy:

@@ -27,7 +27,7 @@ from comity.attestation.state_machines.next_epoch import (
 )
 from comity.protocol.bodies.governance import Comment, Commit, Member, Prepare
 from comity.protocol.errors import VerificationError
-from comity.protocol.limits import ASK_AHEAD_S, SIGNING_S_MAX
+from comity.protocol.limits import SIGNING_S_MAX, VOTE_REQUEST_AHEAD_S
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
@@ -267,7 +267,7 @@ def test_nothing_is_due_for_an_epoch_that_begins_later(world: World) -> None:
     while opener(world, now) != NORTH:
         now += BALLOT_S
     succession = machine(world, NORTH)
-    succession.add_draft(draft(world, NORTH, SOUTH, BOARD, started=now + ASK_AHEAD_S + 1))
+    succession.add_draft(draft(world, NORTH, SOUTH, BOARD, started=now + VOTE_REQUEST_AHEAD_S + 1))
     assert succession.sign_next_ballot_vote(now) is None
     assert succession.sign_next_ballot_vote(now + 1) is not None or opener(world, now + 1) != NORTH
 

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 import hostile_policies
 from comity.attestation.policy.nesting_guard import (
-    BRACKETS_DEEP_MAX,
+    BRACKET_DEPTH_MAX,
     CONDITIONALS_MAX,
     RULE_TOKENS_MAX,
     RULES_MAX,
@@ -64,7 +64,7 @@ def test_each_bound_holds_where_it_says(inside: str, outside: str, code: str) ->
 
 
 def test_the_examples_are_of_these_bounds() -> None:
-    assert BRACKETS_DEEP_MAX == 16
+    assert BRACKET_DEPTH_MAX == 16
     assert (TERMS, RULE_TOKENS_MAX) == (191, 400)
 
 

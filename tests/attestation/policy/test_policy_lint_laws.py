@@ -167,7 +167,7 @@ def test_what_the_engine_finds_satisfied_is_never_called_impossible(data: st.Dat
     )
     examined = parse_rules(rule)
     assert examined.problems == ()
-    (written,) = examined.written
+    (written,) = examined.rules
     body = written.policy["conditions"][0]["body"]
     rules = compile_rules(BASE + rule)
     satisfied: set[bool] = set()
@@ -295,7 +295,7 @@ def test_every_literal_and_attribute_has_its_place() -> None:
         ),
     ]
     for text in texts:
-        (written,) = parse_rules(text).written
+        (written,) = parse_rules(text).rules
         places = ExpressionTokens(written)
         for condition in written.policy["conditions"]:
             for part in iter_subexpressions(condition["body"]):

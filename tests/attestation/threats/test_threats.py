@@ -85,7 +85,7 @@ def forged_permit_problem(world: World, tracked: Any, **changes: Any) -> str:
 
 
 def why_refused(tracked: Any) -> set[str]:
-    assert tracked.standing == "refused"
+    assert tracked.status == "refused"
     return causes(tracked)
 
 
@@ -215,7 +215,7 @@ def test_adverse_record_known_to_one_voter_only(world: World, north: Organizatio
     board = tracked.votes[BOARD].body
     assert board.adverse == (revocation.id,)
     assert board.judgements[0].outcome.mode is OutcomeKind.REFUSE
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
     assert tracked.votes[BOARD].id not in tracked.permit.body.votes
     world.tell(revocation, only=[SOUTH])
     undecided = world.decide(north.intent("plain/b", who="automation/old"))
@@ -252,7 +252,7 @@ def test_adverse_record_by_someone_not_entitled(world: World) -> None:
     failed = board.observe(patients.id, "failed")
     world.tell(invented, failed)
     tracked = world.decide(north.intent("plain/a", inputs=(patients.id,)))
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
     assert all(vote.body.adverse == () for vote in tracked.votes.values())
     entitled = north.observe(patients.id, "failed")
     world.tell(entitled)
@@ -300,7 +300,7 @@ def test_ownership_laundered_through_one_hop(world: World, institute: Organizati
     assert set(hop.header.governance.owners) == {INSTITUTE, NORTH}
     second = institute.intent("plain/second", inputs=(hop.id,))
     tracked = world.decide(second, down=[NORTH])
-    assert tracked.standing == "deferred"
+    assert tracked.status == "deferred"
     assert {n.parameters["member"] for n in tracked.needs if n.code == "consent"} == {NORTH}
     world.tell(world[NORTH].transition(f"{INSTITUTE}/plain/third"))
     third = institute.actuate(permit_of(world, institute.intent("plain/third", inputs=(hop.id,))))
@@ -329,7 +329,7 @@ def test_live_owner_cannot_be_outvoted(world: World, institute: Organization) ->
     world.tell(standing)
     intent = institute.intent("plain/x", inputs=(north.id, south.id))
     tracked = world.decide(intent, down=[NORTH])
-    assert tracked.standing == "deferred"
+    assert tracked.status == "deferred"
     assert {n.parameters["member"] for n in tracked.needs} == {NORTH}
     with_north = world.decide(institute.intent("plain/y", inputs=(north.id, south.id)), down=[SOUTH])
     assert with_north.standing == "permitted"
@@ -347,7 +347,7 @@ def test_approval_by_the_requester_itself(world: World, institute: Organization)
     own = institute.approve("operator/both", intent)
     institute.holdings.admit([own])
     tracked = world.decide(intent, [ticket, own])
-    assert tracked.standing == "deferred"
+    assert tracked.status == "deferred"
     assert any(
         c.code == "approval_not_counted" and c.parameters["reason"] == "own_intent" for c in tracked.causes
     )
@@ -386,7 +386,7 @@ def test_agent_that_does_more_than_it_was_delegated(world: World, institute: Org
     assert world.decide(inside, [institute.ticket("agent/fitter", ["plain/**"])]).standing == "permitted"
     outside = institute.intent("plain/other", who="agent/fitter", run="run-2")
     tracked = world.decide(outside, [institute.ticket("agent/fitter", ["plain/**"], run="run-2")])
-    assert tracked.standing == "refused"
+    assert tracked.status == "refused"
     bound = [c for c in tracked.causes if c.code == "credential_bound"]
     assert bound[0].parameters["bound"] == "assets"
     assert bound[0].parameters["wanted"] == f"{INSTITUTE}/plain/other"
@@ -397,7 +397,7 @@ def test_agent_without_its_own_signature(world: World, institute: Organization) 
     institute.credential("agent/a", kind="agent")
     world.tell(institute.credentials["agent/a"][1])
     tracked = world.decide(institute.intent("plain/a", who="agent/a"))
-    assert tracked.standing == "deferred"
+    assert tracked.status == "deferred"
     assert needs(tracked) == {"launch_ticket"}
     stale = institute.ticket("agent/a", ["plain/**"], run="another-run")
     spliced = world.decide(institute.intent("plain/a", who="agent/a", run="run-9"), [stale])
@@ -427,7 +427,7 @@ def test_delegation_that_widens(
     tracked = world.decide(
         institute.intent("plain/a", who="agent/a"), [institute.ticket("agent/a", ["plain/**"])]
     )
-    assert tracked.standing == "refused"
+    assert tracked.status == "refused"
     widened = [c for c in tracked.causes if c.code == "credential_widened"]
     assert widened[0].parameters["bound"] == bound
 
@@ -463,7 +463,7 @@ def test_trust_that_steps_down_silently(world: World, north: Organization) -> No
     made = north.actuate(permit_of(world, first, north.evidence(first)))
     assert made.header.governance.tier == 1
     tracked = world.decide(north.intent("plain/b", inputs=(made.id,)))
-    assert tracked.standing == "deferred"
+    assert tracked.status == "deferred"
     assert "trust_slope" in causes(tracked)
     world.tell(north.transition(f"{NORTH}/plain/c", "trust", tier_to=0))
     stepped = world.decide(north.intent("plain/c", inputs=(made.id,)))
@@ -543,7 +543,7 @@ def test_items_of_a_class_with_different_facts(world: World, institute: Organiza
 
 def test_refusal_needs_a_quorum_of_refusals(world: World) -> None:
     tracked = world.decide(world[NORTH].intent("forbidden/a"))
-    assert tracked.standing == "refused"
+    assert tracked.status == "refused"
     votes = list(tracked.votes.values())
     epoch = world[NORTH].holdings.epoch
     assert isinstance(tally_votes(votes[:3], tracked.ask, tracked.intent, epoch), RefusalTally)

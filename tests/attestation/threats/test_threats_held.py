@@ -52,7 +52,7 @@ def test_adverse_record_pushed_out_of_the_vote_by_many_others(world: World) -> N
         junk.append(credential)
         world.tell(credential, institute.revoke(credential.id))
     tracked = world.decide(institute.intent("plain/x", inputs=(own.id,)), junk)
-    assert tracked.standing == "refused"
+    assert tracked.status == "refused"
     assert {"adverse_many", "observation_failed"} & codes(tracked)
 
 
@@ -65,7 +65,7 @@ def test_standing_consent_that_was_withdrawn(world: World) -> None:
     world.tell(south.owner_policy(1, released=("standing", START + YEAR)))
     world.tell(south.owner_policy(2, released=("live", 0)), only=[NORTH, BOARD, SOUTH])
     tracked = world.decide(institute.intent("plain/x", inputs=(source.id,)), down=[SOUTH])
-    assert tracked.standing == "deferred"
+    assert tracked.status == "deferred"
     assert {n.parameters["member"] for n in tracked.needs} == {SOUTH}
     again = world.decide(institute.intent("plain/y", inputs=(source.id,)))
     assert again.standing == "permitted"
@@ -87,7 +87,7 @@ def test_lineage_without_a_start_under_its_permit(world: World) -> None:
         )
         institute.holdings.admit([forged])
         tracked = world.decide(institute.intent("plain/x", inputs=(forged.id,), run=f"x-{number}"))
-        assert tracked.standing != "permitted"
+        assert tracked.status != "permitted"
         assert codes(tracked) & {"lineage_missing", "permit_expired", "input_struck"}
 
 
@@ -128,7 +128,7 @@ def test_misbehaviour_record_that_proves_nothing_blocks_nobody(world: World) -> 
         for member in world.members.values():
             member.holdings.admit([invented])
         tracked = world.decide(institute.intent("plain/x", inputs=(own.id,), run=f"run-{number}"))
-        assert tracked.standing == "permitted"
+        assert tracked.status == "permitted"
         assert all(vote.body.adverse == () for vote in tracked.votes.values())
 
 
@@ -205,7 +205,7 @@ def test_revoked_grandparent_credential_is_said_to_be_revoked(world: World) -> N
     world.tell(*(record for _, record in institute.credentials.values()))
     world.tell(institute.revoke(institute.credentials["operator/a"][1].id))
     tracked = world.decide(institute.intent("plain/x", who="automation/c"))
-    assert tracked.standing == "refused"
+    assert tracked.status == "refused"
     assert codes(tracked) == {"credential_revoked"}
 
 
@@ -248,7 +248,7 @@ def test_adverse_record_against_an_approval_defers_and_does_not_refuse(world: Wo
     intent = institute.intent("pooled")
     institute.holdings.admit([south.approve("operator/dpo", intent)])
     tracked = world.decide(intent)
-    assert tracked.standing == "deferred"
+    assert tracked.status == "deferred"
     assert {need.code for need in tracked.needs} == {"approval"}
     assert all(v.body.adverse for v in tracked.votes.values())
 
@@ -276,7 +276,7 @@ def test_older_consent_named_although_a_newer_one_is_held(world: World) -> None:
     world.tell(old)
     world.tell(new, only=[NORTH, SOUTH, BOARD])
     tracked = world.decide(institute.intent("plain/x", inputs=(south.id,)))
-    assert tracked.standing == "refused"
+    assert tracked.status == "refused"
     assert "owner_stopped" in codes(tracked)
     assert all(new.id in v.body.adverse for m, v in tracked.votes.items() if m != INSTITUTE)
 

@@ -169,13 +169,13 @@ def test_member_shown_to_have_voted_twice_makes_up_no_quorum(world: World) -> No
     north = world[NORTH]
     world.tell(proof(world, *vote_of(world, SOUTH)))
     tracked = world.decide(north.intent("plain/a"))
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
     voters = {tracked_vote.member for tracked_vote in tracked.votes.values()} & {SOUTH}
     assert voters == {SOUTH}, "it votes, and is not counted"
     carried = {north.holdings.get(i).member for i in tracked.permit.body.votes}
     assert carried == set(FOUR) - {SOUTH}
     waiting = world.decide(north.intent("plain/b"), down=[BOARD])
-    assert waiting.standing == "deferred"
+    assert waiting.status == "deferred"
     assert codes(waiting) == {"voted_twice"}
     assert [(need.code, need.parameters) for need in waiting.needs] == [("epoch", {"member": SOUTH})]
 
@@ -209,7 +209,7 @@ def test_owner_shown_to_have_voted_twice_is_heard_all_the_same(world: World) -> 
     share(world, SOUTH, INSTITUTE)
     world.tell(proof(world, *vote_of(world, SOUTH)))
     tracked = world.decide(institute.intent("plain/x", inputs=(source.id,)))
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
     assert {institute.holdings.get(i).member for i in tracked.permit.body.votes} == set(FOUR)
     silent = world.decide(institute.intent("plain/y", inputs=(source.id,)), down=[SOUTH])
     assert silent.standing == "deferred"
@@ -255,7 +255,7 @@ def test_what_comes_as_a_vote_and_is_none_is_not_held(world: World) -> None:
     tracked = world.decide(north.intent("plain/a"), down=[SOUTH, BOARD])
     revocation = world[SOUTH].revoke(world[SOUTH].certificate.id)
     assert tracked.ask is not None
-    tracked.standing = "asking"
+    tracked.status = "asking"
     assert north.requester.handle(START + 1, VoteArrived(tracked.ask.id, revocation)) == ()
     assert north.holdings.peek(revocation.id) is None
 

@@ -11,14 +11,14 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.evaluation.lineage import PermitCheckCache, verify_input
-from comity.attestation.state_machines.record_set import EPOCHS_COMING_MAX
+from comity.attestation.state_machines.record_set import FUTURE_EPOCHS_MAX
 from comity.attestation.state_machines.requester import IntentFiled, SendVoteRequest
 from comity.attestation.state_machines.voter import SendDecline, VoteRequestArrived
 from comity.protocol.bodies.execution import OutputPartition, PartitionGroup, ScopeEpoch
 from comity.protocol.bodies.governance import Member
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import VerificationError
-from comity.protocol.limits import ASK_AHEAD_S, LEASE_S, SIGNING_S_MAX
+from comity.protocol.limits import LEASE_S, SIGNING_S_MAX, VOTE_REQUEST_AHEAD_S
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.toml_values import format_utc_timestamp
@@ -48,15 +48,15 @@ def test_epoch_that_begins_later_is_waited_for(world: World) -> None:
     assert coming.id not in holdings.epochs
     assert holdings.list_epoch_records() == (world.genesis,)
     assert world.decide(world[NORTH].intent("plain/a")).standing == "permitted"
-    assert holdings.next_activation_time == AHEAD - ASK_AHEAD_S
-    assert holdings.activate_due_epochs(AHEAD - ASK_AHEAD_S - 1) == ()
-    assert [state.id for state in holdings.activate_due_epochs(AHEAD - ASK_AHEAD_S)] == [coming.id]
+    assert holdings.next_activation_time == AHEAD - VOTE_REQUEST_AHEAD_S
+    assert holdings.activate_due_epochs(AHEAD - VOTE_REQUEST_AHEAD_S - 1) == ()
+    assert [state.id for state in holdings.activate_due_epochs(AHEAD - VOTE_REQUEST_AHEAD_S)] == [coming.id]
     assert holdings.epoch.id == coming.id
     assert world[SOUTH].holdings.epoch.id == world.genesis.id
 
 
 def test_epoch_of_the_next_seconds_is_adopted_at_once(world: World) -> None:
-    coming = successor(world, START + ASK_AHEAD_S)
+    coming = successor(world, START + VOTE_REQUEST_AHEAD_S)
     adopted(world, coming, START)
     assert world[NORTH].holdings.epoch.id == coming.id
 
@@ -64,7 +64,7 @@ def test_epoch_of_the_next_seconds_is_adopted_at_once(world: World) -> None:
 def test_epochs_behind_one_that_is_waited_for_wait_too(world: World) -> None:
     holdings = world[NORTH].holdings
     chain = [successor(world, AHEAD)]
-    while len(chain) < EPOCHS_COMING_MAX:
+    while len(chain) < FUTURE_EPOCHS_MAX:
         chain.append(successor(world, AHEAD + len(chain) // 2, after=chain[-1]))
     for record in chain:
         assert holdings.adopt_epoch(record, START).id == record.id
@@ -73,7 +73,7 @@ def test_epochs_behind_one_that_is_waited_for_wait_too(world: World) -> None:
     with pytest.raises(VerificationError) as caught:
         holdings.adopt_epoch(beyond, START)
     assert caught.value.reason == "epoch_early"
-    began = holdings.activate_due_epochs(AHEAD + 3 - ASK_AHEAD_S)
+    began = holdings.activate_due_epochs(AHEAD + 3 - VOTE_REQUEST_AHEAD_S)
     assert [state.id for state in began] == [record.id for record in chain[: len(began)]]
     assert {state.body.started for state in began} == {AHEAD, AHEAD + 1, AHEAD + 2, AHEAD + 3}
     assert holdings.adopt_epoch(beyond, START).id == beyond.id
@@ -111,7 +111,7 @@ def asked(world: World, now: int) -> SendVoteRequest:
 
 def test_ask_for_a_time_before_its_epoch_gets_no_vote(world: World) -> None:
     """A vote for it would count for nothing."""
-    coming = successor(world, START + ASK_AHEAD_S)
+    coming = successor(world, START + VOTE_REQUEST_AHEAD_S)
     sent = asked(world, START)
     adopted(world, coming, START)
     south = world[SOUTH]
@@ -133,11 +133,11 @@ def _under(ask: SignedRecord, world: World, epoch: bytes) -> Any:
     return msgspec.structs.replace(decode_body(ask), epochs=named, salt=NO_SALT)
 
 
-@pytest.mark.parametrize("ahead", [0, 1, ASK_AHEAD_S - 1])
+@pytest.mark.parametrize("ahead", [0, 1, VOTE_REQUEST_AHEAD_S - 1])
 def test_requester_asks_for_no_time_before_the_epoch(world: World, ahead: int) -> None:
     adopted(world, successor(world, START + ahead), START)
     tracked = world.decide(world[NORTH].intent("plain/a"))
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
     assert tracked.ask.body.t == START + ahead
 
 
@@ -145,7 +145,7 @@ def followed(world: World, t: int) -> tuple[SignedRecord, SignedRecord]:
     """What the Institute made under the genesis at t, and an epoch that began at START."""
     institute = world[INSTITUTE]
     tracked = world.decide(institute.intent("plain/own", run="made", at=t, expires=t + LEASE_S), now=t)
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
     return institute.actuate(tracked.permit.record), successor(world, START)
 
 
@@ -170,9 +170,9 @@ def test_permit_of_an_epoch_that_was_followed_long_before(late: int) -> None:
     share(world, INSTITUTE, NORTH)
     tracked = world.decide(north.intent("plain/x", inputs=(made.id,), at=now), now=now)
     if late == LEASE_S:
-        assert tracked.standing == "permitted"
+        assert tracked.status == "permitted"
         return
-    assert tracked.standing == "refused"
+    assert tracked.status == "refused"
     assert {cause.code for cause in tracked.causes} == {"permit_superseded"}
 
     again = made_again(world, made, now)
@@ -193,7 +193,7 @@ def made_again(
     )
     run = f"again from {[record.id.hex()[:8] for record in inputs]}"
     tracked = world.decide(world[INSTITUTE].intent(groups=(group,), run=run, at=now), now=now)
-    assert tracked.standing == standing
+    assert tracked.status == standing
     return world[INSTITUTE].actuate(tracked.permit.record) if standing == "permitted" else made
 
 
@@ -259,7 +259,7 @@ def test_owner_that_has_left_is_named_as_such(world: World) -> None:
     now = START + 20
     intent = institute.intent("plain/x", inputs=(source.id,), at=now)
     tracked = world.decide(intent, now=now)
-    assert tracked.standing == "deferred"
+    assert tracked.status == "deferred"
     assert set(tracked.votes) == {NORTH, BOARD, INSTITUTE}
     assert [(c.code, c.parameters) for c in tracked.causes] == [("owner_departed", {"member": SOUTH})]
     assert [(n.code, n.parameters) for n in tracked.needs] == [("membership", {"member": SOUTH})]
@@ -274,4 +274,4 @@ def test_owner_that_released_its_say_before_it_left_blocks_nobody(world: World) 
     adopted(world, successor(world, START, without=(SOUTH,)), START)
     now = START + 20
     tracked = world.decide(institute.intent("plain/x", inputs=(own.id,), at=now), now=now)
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"

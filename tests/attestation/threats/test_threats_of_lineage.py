@@ -17,7 +17,7 @@ from comity.protocol.bodies.execution import Permit, Refusal, Vote, VoteRequest
 from comity.protocol.bodies.outcome import Obligation, merge_reasons
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.limits import BODY_BYTES_MAX, TERMS_MAX
+from comity.protocol.limits import BODY_BYTES_MAX, STATE_ENTRIES_MAX
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.encoding import decode, encode
 from comity.protocol.serialization.envelope import SignedRecord
@@ -94,7 +94,7 @@ def test_refusal_that_rests_on_wrong_lineage_convinces_a_stranger(
     institute = world[INSTITUTE]
     bad = making(world)
     tracked = world.decide(institute.intent("plain/x", inputs=(bad.id,)))
-    assert tracked.standing == "refused"
+    assert tracked.status == "refused"
     assert code in codes(tracked) | {c.parameters.get("reason", "") for c in tracked.causes}
     assert verified(world, [tracked.refusal.id]).level == "re-judged"
     assert reason_of(world, [bad.id]) == code
@@ -106,7 +106,7 @@ def test_refusal_that_rests_on_two_actuations_of_one_slot_convinces_a_stranger(w
     for name in (NORTH, SOUTH, BOARD):
         share(world, INSTITUTE, name)
     tracked = world.decide(institute.intent("plain/x", inputs=(one.id,)))
-    assert tracked.standing == "refused"
+    assert tracked.status == "refused"
     assert all(two.id in vote.body.adverse for vote in tracked.votes.values())
     report = verified(world, [tracked.refusal.id])
     assert report.level == "re-judged"
@@ -152,7 +152,7 @@ def test_intent_that_its_own_ask_relies_on_is_judged_as_voters_do(world: World) 
     held |= {ask.id: ask, tracked.intent.id: tracked.intent}
     governance = institute.holdings.get_governance()
     assert governance is not None
-    assert set(build_vote_context(vote, held, governance).relied) == set(tracked.ask.body.relied)
+    assert set(build_vote_context(vote, held, governance).dependency_records) == set(tracked.ask.body.relied)
 
 
 # Bounds of what is made
@@ -169,17 +169,17 @@ def obliging(count: int) -> World:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("count", [TERMS_MAX, TERMS_MAX + 1])
+@pytest.mark.parametrize("count", [STATE_ENTRIES_MAX, STATE_ENTRIES_MAX + 1])
 def test_decision_that_obliges_to_more_than_can_be_recorded(count: int) -> None:
     world = obliging(count)
     institute = world[INSTITUTE]
     tracked = world.decide(institute.intent("released", columns=COLUMNS))
-    if count > TERMS_MAX:
-        assert tracked.standing == "refused"
+    if count > STATE_ENTRIES_MAX:
+        assert tracked.status == "refused"
         assert "classes_many" in codes(tracked)
         assert verified(world, [tracked.refusal.id]).level == "re-judged"
     else:
-        assert tracked.standing == "permitted"
+        assert tracked.status == "permitted"
         record = institute.actuate(tracked.permit.record)
         assert verified(world, [record.id]).level == "re-judged"
 
@@ -201,7 +201,9 @@ def test_votes_that_oblige_to_more_together_than_can_be_recorded(world: World) -
     epoch = institute.holdings.epoch
     found = tally_votes(votes[:3], tracked.ask, tracked.intent, epoch)
     assert isinstance(found, UndecidedTally)
-    assert ("classes_many", {"classes_max": TERMS_MAX}) in [(c.code, c.parameters) for c in found.causes]
+    assert ("classes_many", {"classes_max": STATE_ENTRIES_MAX}) in [
+        (c.code, c.parameters) for c in found.causes
+    ]
     claim = msgspec.structs.replace(
         tracked.permit.body.claims[0],
         mode=votes[0].body.judgements[0].outcome.mode,

@@ -13,7 +13,7 @@ from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.state_machines.voter import SendDecline, SendVote, VoteRequestArrived
 from comity.protocol.bodies.execution import Observation, Transition
 from comity.protocol.bodies.governance import Revocation
-from comity.protocol.limits import ADVERSE_PER_SUBJECT_MAX, ADVERSE_PER_VOTE_MAX, RELIED_MAX
+from comity.protocol.limits import ADVERSE_PER_SUBJECT_MAX, ADVERSE_PER_VOTE_MAX, DEPENDENCY_RECORDS_MAX
 from comity.protocol.serialization.envelope import SignedRecord
 from stories import permit_of, roots_of, share
 from world import ENGINES, INSTITUTE, NORTH, RULES, SOUTH, START, YEAR, Organization, World, policy_body
@@ -67,7 +67,7 @@ def test_an_agent_that_revokes_itself_often_hides_nothing_that_its_delegator_say
     assert [record.id for record in world[SOUTH].holdings.list_adverse_records([held.id])] == [said.id]
     intent = north.intent("plain/base", who="agent/maker", run="agent")
     tracked = world.decide(intent, (north.ticket("agent/maker", ["plain/base"], run="agent"),))
-    assert tracked.standing == "refused"
+    assert tracked.status == "refused"
 
 
 @pytest.mark.slow
@@ -242,7 +242,7 @@ def _released_twice(liar: Organization, _made: bytes) -> list[SignedRecord]:
     )
     return [
         liar.owner.create_record("transition", body, START - at, name="x", number=number)
-        for number in range(RELIED_MAX // 2 + TIMES)
+        for number in range(DEPENDENCY_RECORDS_MAX // 2 + TIMES)
         for at in (1, 2)
     ]
 
@@ -257,7 +257,7 @@ def test_who_praises_and_takes_it_back_refuses_nobody_else(says: Callable[..., l
     made = institute.actuate(permit_of(world, institute.intent("plain/made", run="made")))
     world.tell(*says(world[SOUTH], made.id))
     tracked = world.decide(institute.intent("plain/used", inputs=(made.id,)))
-    assert tracked.standing == "permitted", tracked.causes
+    assert tracked.status == "permitted", tracked.causes
 
 
 def test_what_was_suspended_is_relied_on_again() -> None:

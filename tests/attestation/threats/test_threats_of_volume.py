@@ -10,9 +10,9 @@ import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.waiting_records import (
-    PARKED_BYTES_MAX,
-    PARKED_MAX,
     SOURCES_MAX,
+    WAITING_BYTES_MAX,
+    WAITING_RECORDS_MAX,
     WaitingRecords,
 )
 from comity.attestation.bundles.exporting import export_bundle
@@ -33,9 +33,9 @@ from comity.protocol.bodies.execution import (
 )
 from comity.protocol.bodies.governance import ReferenceValues
 from comity.protocol.bodies.outcome import Cause, Obligation, OutcomeKind
-from comity.protocol.decision_inputs.editions import BOUNDS
+from comity.protocol.decision_inputs.editions import EDITION_LIMITS
 from comity.protocol.errors import VerificationError
-from comity.protocol.limits import CLASSES_MAX, RELIED_MAX
+from comity.protocol.limits import DEPENDENCY_RECORDS_MAX, PARTITION_GROUPS_MAX
 from comity.protocol.serialization.envelope import SignedRecord, assemble_record
 from comity.protocol.serialization.identifiers import sha256
 from stories import permit_of, roots_of
@@ -72,7 +72,7 @@ def test_an_ask_that_mentions_one_input_thousands_of_times(
 
     monkeypatch.setattr(judgement_module, "verify_input", counted)
     tracked = world.decide(intent)
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
     assert read == [made.id] * len(FOUR)
 
 
@@ -96,21 +96,23 @@ def test_a_vote_that_names_an_intent_as_its_ask(world: World) -> None:
 def test_as_many_outputs_as_an_intent_may_have_are_judged(columns: tuple[str, ...]) -> None:
     world = World((NORTH, SOUTH))
     north = world[NORTH]
-    names = [f"plain/asset_number_{n}" for n in range(CLASSES_MAX)]
+    names = [f"plain/asset_number_{n}" for n in range(PARTITION_GROUPS_MAX)]
     tracked = world.decide(north.intent(*names, columns=columns, purpose="survival_study"))
-    assert (tracked.standing, tracked.declined) == ("permitted", {})
+    assert (tracked.status, tracked.declined) == ("permitted", {})
 
 
 def test_what_no_vote_has_room_for_is_refused_and_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     """Silence would be `no_quorum` for a week. Whoever judges again arrives at the same vote."""
-    bounds = {edition: dataclasses.replace(each, vote_bytes=2_000) for edition, each in BOUNDS.items()}
-    monkeypatch.setattr("comity.attestation.state_machines.voter.BOUNDS", bounds)
+    bounds = {
+        edition: dataclasses.replace(each, vote_bytes=2_000) for edition, each in EDITION_LIMITS.items()
+    }
+    monkeypatch.setattr("comity.attestation.state_machines.voter.EDITION_LIMITS", bounds)
     world = World()
     north = world[NORTH]
     tracked = world.decide(
         north.intent(*[f"plain/a{n}" for n in range(8)], columns=COLUMNS, purpose="survival_study")
     )
-    assert tracked.standing == "refused"
+    assert tracked.status == "refused"
     assert {cause.code for cause in tracked.causes} == {"vote_large"}
     assert tracked.refusal is not None
     bundle = export_bundle((tracked.refusal.id,), north.holdings).to_bytes()
@@ -121,7 +123,7 @@ def test_columns_that_policy_classes_and_an_intent_does_not_declare(world: World
     """Which columns may be written is not evaded by naming none."""
     north = world[NORTH]
     tracked = world.decide(north.intent("released", columns=(), purpose="survival_study"))
-    assert tracked.standing == "refused"
+    assert tracked.status == "refused"
     assert "columns_undeclared" in {cause.code for cause in tracked.causes}
     declared = world.decide(north.intent("released", columns=COLUMNS, purpose="survival_study", run="run-2"))
     assert declared.standing == "permitted"
@@ -149,7 +151,7 @@ def approved(world: World, flood: list[SignedRecord]) -> str:
         world.carry(north.requester, north.requester.handle(at, event), at, frozenset())
     tracked = north.requester.get_tracked_intent(intent.id)
     assert tracked is not None
-    return tracked.standing
+    return tracked.status
 
 
 def test_reference_values_of_one_member_crowd_nothing_out_of_an_ask() -> None:
@@ -162,7 +164,7 @@ def test_reference_values_of_one_member_crowd_nothing_out_of_an_ask() -> None:
                 START - 9,
                 name=str(n),
             )
-            for n in range(RELIED_MAX + 4)
+            for n in range(DEPENDENCY_RECORDS_MAX + 4)
         ]
         quiet = approved(World(publishers=publishers), [])
         assert approved(world, flood) == quiet == "permitted"
@@ -176,7 +178,7 @@ def test_approvals_of_one_member_crowd_no_other_out_of_an_ask(world: World) -> N
         south.node.create_record(
             "observation", body, START - n, subject=(north_intent.id,), outcome="approved"
         )
-        for n in range(RELIED_MAX)
+        for n in range(DEPENDENCY_RECORDS_MAX)
     ]
     world.tell(north_intent)
     assert approved(world, flood) == "permitted"
@@ -266,15 +268,15 @@ def test_a_peer_fills_no_other_peers_place_for_what_waits(world: World) -> None:
     parking = WaitingRecords()
     honest = orphan(world, 0)
     parking.enqueue(honest, "honest", sha256(b"0"))
-    for number in range(1, PARKED_MAX + 50):
+    for number in range(1, WAITING_RECORDS_MAX + 50):
         parking.enqueue(waiting := orphan(world, number), "flood", waiting.header.authority or b"")
     assert (honest, "honest") in parking.pop_for_authority(sha256(b"0"))
-    assert len(parking.list_missing_authorities()) == PARKED_MAX
+    assert len(parking.list_missing_authorities()) == WAITING_RECORDS_MAX
     big = [orphan(world, n, size=250) for n in range(1_000, 1_600)]
     for record in big:
         parking.enqueue(record, "bytes", record.header.authority or b"")
     held = [r for r in big if parking.pop_for_authority(r.header.authority or b"")]
-    assert 0 < sum(len(r.header_bytes) + len(r.body_bytes or b"") for r in held) < PARKED_BYTES_MAX
+    assert 0 < sum(len(r.header_bytes) + len(r.body_bytes or b"") for r in held) < WAITING_BYTES_MAX
     for number in range(SOURCES_MAX + 1):
         parking.enqueue(honest, f"source {number}", sha256(b"0"))
     assert len(parking.pop_for_authority(sha256(b"0"))) == SOURCES_MAX

@@ -10,7 +10,7 @@ import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.state_machines.requester import (
-    NEWS_GAP_S,
+    MIN_REQUEST_INTERVAL_S,
     IntentFiled,
     SendVoteRequest,
     UpdatesArrived,
@@ -76,7 +76,7 @@ def test_a_vote_whose_end_is_a_lie(expires: int) -> None:
     world = World()
     lying(world, SOUTH, expiring(expires))
     tracked = world.decide(world[INSTITUTE].intent("plain/x"))
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
     assert tracked.permit is not None
     assert tracked.permit.body.expires == START + LEASE_S
     holdings = world[INSTITUTE].holdings
@@ -141,7 +141,7 @@ def carried_in_order(world: World, intent: SignedRecord, order: list[str]) -> li
                 requester.handle(START, VoteArrived(asked.ask.id, effect.vote))
         tracked = requester.get_tracked_intent(intent.id)
         assert tracked is not None
-        standing.append(tracked.standing)
+        standing.append(tracked.status)
     return standing
 
 
@@ -157,15 +157,15 @@ def test_a_trickle_of_news_uses_up_no_asks() -> None:
     )
     intent = north.intent("pooled")
     tracked = world.decide(intent)
-    assert (tracked.standing, tracked.asks) == ("deferred", 1)
+    assert (tracked.status, tracked.request_count) == ("deferred", 1)
     now = START
     for number in range(60):
-        now += int(NEWS_GAP_S) + 1
+        now += int(MIN_REQUEST_INTERVAL_S) + 1
         body = ReferenceValues(salt=NO_SALT, code=(sha256(str(number).encode()),))
         world.tell(south.owner.create_record("reference_values", body, START, name=f"n{number}"))
         world.tell(south.observe(intent.id, "passed", claim=f"check_{number}"))
         world.carry(north.requester, north.requester.handle(now, UpdatesArrived()), now, frozenset())
-    assert (tracked.standing, tracked.asks) == ("deferred", 1)
+    assert (tracked.status, tracked.request_count) == ("deferred", 1)
     world.tell(board.approve("operator/dpo", intent))
     world.carry(north.requester, north.requester.handle(now + 9, UpdatesArrived()), now + 9, frozenset())
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"

@@ -113,7 +113,7 @@ def test_agent_that_reports_within_its_credential_is_heard(
         )
     read.world.tell(said)
     tracked = read.decide()
-    assert tracked.standing == "refused"
+    assert tracked.status == "refused"
     assert f"{kind}_failed" in {cause.code for cause in tracked.causes}
     assert all(vote.body.adverse == (said.id,) for vote in tracked.votes.values())
     rejudged(read.world, tracked)
@@ -153,7 +153,7 @@ def test_person_that_takes_its_own_approval_back_needs_no_more_than_its_key(worl
     body = Observation(salt=NO_SALT, claim="approval")
     world.tell(author.create_record("observation", body, START, subject=(approval.id,), outcome="withdrawn"))
     tracked = world.decide(intent)
-    assert tracked.standing == "deferred"
+    assert tracked.status == "deferred"
     assert "approval_missing" in {cause.code for cause in tracked.causes}
 
 
@@ -169,7 +169,7 @@ def test_report_of_an_agent_whose_credential_was_revoked(read: Read) -> None:
     assert read.standing() == "permitted"
     read.world.tell(failed(agent, read.made.id, number=1))
     tracked = read.decide()
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
     assert all(vote.body.adverse == () for vote in tracked.votes.values())
     rejudged(read.world, tracked)
 
@@ -195,7 +195,7 @@ def test_report_that_was_taken_back_bars_nothing(read: Read, sort: str, by: str)
     assert read.standing() == "refused"
     read.world.tell(read.north.revoke(said.id, by=read.north.owner if by == "owner" else author))
     tracked = read.decide()
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
     rejudged(read.world, tracked)
 
 

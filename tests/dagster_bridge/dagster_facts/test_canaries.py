@@ -1,6 +1,6 @@
 """The private names of Dagster that the bridge needs: each test says that one has moved.
 
-If a test fails after an upgrade of Dagster, mend `dagster_facts`. The tests say what it needs.
+If a test fails after an upgrade of Dagster, mend `introspection`. The tests say what it needs.
 """
 
 import inspect
@@ -275,7 +275,7 @@ def test_a_name_that_is_gone_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_each_run_that_may_still_write_is_open() -> None:
     """Also in a status that the installed Dagster has and the oldest supported one has not."""
-    assert set(instance.OPEN) == {*NOT_FINISHED_STATUSES} - {*instance._OUTSIDE}
+    assert set(instance.ACTIVE_STATUSES) == {*NOT_FINISHED_STATUSES} - {*instance._UNLAUNCHED_STATUSES}
 
 
 @pytest.mark.slow

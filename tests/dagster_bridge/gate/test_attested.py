@@ -70,7 +70,7 @@ _NAMES = itertools.count()
 def here(monkeypatch: pytest.MonkeyPatch) -> Iterator[Studies]:
     # A deferred step is known to be so after this wait.
     monkeypatch.setattr(permit_requests, "FIRST_WAIT_S", 0.5)
-    monkeypatch.setattr(attesting_client, "ANSWER_S", 0.5)
+    monkeypatch.setattr(attesting_client, "VOTE_WAIT_S", 0.5)
     with studies() as running:
         yield running
 
@@ -379,7 +379,7 @@ def test_a_running_coalition_gets_a_publisher_and_bad_options_publish_nothing(he
 def test_partners_are_not_asked_for_a_challenge_when_an_internal_step_runs(
     here: Studies, monkeypatch: Any
 ) -> None:
-    monkeypatch.setattr(challenge_requests, "WANTED_S", 5.0)
+    monkeypatch.setattr(challenge_requests, "OPTIONAL_CHALLENGE_TIMEOUT_S", 5.0)
     north, _ = clinic_and_institute(here)
     north.make("secret_patients")
     assert north.records("study", "challenge") == []

@@ -21,7 +21,7 @@ import comity
 from comity.dagster_bridge import GovernedFilesIOManager, adoption, govern
 from comity.dagster_bridge.introspection import lake_managers
 from comity.node.client import NodeClient, NodeUnreachableError
-from comity.steps.lifecycle.errors import APPENDED
+from comity.steps.lifecycle.errors import APPENDED_ROWS_NOTE
 from dagster_runs import failure, materialized
 from lake_clinic import Stored, asset_in, running_lake_clinic, visits
 from warehouse_clinic import CODE, materialize, step
@@ -341,7 +341,7 @@ def test_a_retry_policy_repeats_no_step_that_has_appended(project, monkeypatch, 
     resources = {"io_manager": here.manager, "files": files}
     result = materialize(here.node, assets, resources=resources, wait_max_s=0.0)
     assert sum(event.is_step_restarted for event in result.all_events) == retries
-    assert retries or APPENDED in failure(result, "both")[0]
+    assert retries or APPENDED_ROWS_NOTE in failure(result, "both")[0]
     assert here.stored.column("id") == [1]
 
 
@@ -362,7 +362,7 @@ def test_one_partition_of_a_run_may_stay_empty(project):
 def test_a_record_with_the_digest_of_an_earlier_release_verifies(project, monkeypatch):
     here = project("own/plain")
     with monkeypatch.context() as earlier:
-        earlier.setattr(lake_managers, "_REBUILD", {})
+        earlier.setattr(lake_managers, "_REBUILD_METADATA", {})
         assert here.write(visits(1)) == ""
     assert here.read() == [1]
     assert adopt(here, monkeypatch)["known"] == 1

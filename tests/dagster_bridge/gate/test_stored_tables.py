@@ -57,17 +57,17 @@ def test_a_data_frame_keeps_its_class_its_index_and_its_types() -> None:
         }
     ).set_index(["id", "name"])
     names = ["id", *frame.columns]
-    kept = restriction.restrict_table(Frame(frame), permit(names), keeps_class=True)
+    kept = restriction.restrict_table(Frame(frame), permit(names), preserve_type=True)
     made = kept.value
     assert (type(made), kept.columns_withheld) == (Frame, ("name",))
     pd.testing.assert_frame_equal(pd.DataFrame(made), frame.droplevel("name"))
-    made = restriction.restrict_table(frame, permit(names, FLAGGED, ROUNDED), keeps_class=True).value
+    made = restriction.restrict_table(frame, permit(names, FLAGGED, ROUNDED), preserve_type=True).value
     expected = frame.droplevel("name")[:2].assign(days=pd.array([10, None], "Int32"))
     pd.testing.assert_frame_equal(made, expected.assign(level=expected.level.cat.remove_unused_categories()))
     described = Described(frame)
     described.first = "Ada"
     with pytest.raises(UnwritableError, match="Return a plain DataFrame"):
-        restriction.restrict_table(described, permit(names), keeps_class=True)
+        restriction.restrict_table(described, permit(names), preserve_type=True)
 
 
 def test_other_tables_keep_their_class_and_their_types() -> None:
@@ -75,7 +75,7 @@ def test_other_tables_keep_their_class_and_their_types() -> None:
     frame = pl.DataFrame({"name": ["Ada"], "days": [14], "level": levels})
     table = pa.table({"name": ["Ada"], "days": [14], "level": pa.array(["low"], pa.string_view())})
     for value, kept in ((frame, frame), (frame.lazy(), frame), (table, table), (table.to_reader(), table)):
-        made = restriction.restrict_table(value, permit(["days", "level"], ROUNDED), keeps_class=True).value
+        made = restriction.restrict_table(value, permit(["days", "level"], ROUNDED), preserve_type=True).value
         made = arrange_columns(made, {"name": None, "days": "days", "level": "level"})
         assert type(made) is type(value)
         made = made.collect() if hasattr(made, "collect") else getattr(made, "read_all", lambda: made)()  # noqa: B023
@@ -83,7 +83,7 @@ def test_other_tables_keep_their_class_and_their_types() -> None:
         assert pa.table(made).select(["name", "days"]).to_pylist() == [{"name": None, "days": 10}]
     with duckdb.connect() as connection:
         made = restriction.restrict_table(
-            connection.sql("SELECT 'Ada' AS name, 14 AS days"), permit(["days"]), keeps_class=True
+            connection.sql("SELECT 'Ada' AS name, 14 AS days"), permit(["days"]), preserve_type=True
         ).value
         arrange_columns(made, {"name": None, "days": "days"}).create("kept")
         assert connection.sql("FROM kept").fetchall() == [(None, 14)]

@@ -309,7 +309,7 @@ async def test_an_index_that_is_lost_or_changed_is_named(place: Path) -> None:
 async def test_a_worker_indexes_and_the_subject_stays_in_its_table(
     place: Path, monkeypatch: pytest.MonkeyPatch, log: list[Any]
 ) -> None:
-    monkeypatch.setattr(subject_client, "PART_BYTES", 100)
+    monkeypatch.setattr(subject_client, "CHUNK_BYTES", 100)
     sent: list[bytes] = []
     exchange = NodeClient._send_request
 

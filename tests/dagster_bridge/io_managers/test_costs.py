@@ -176,7 +176,7 @@ def test_code_is_measured_once_before_and_once_after_it_has_run(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, made: Any, times: int
 ) -> None:
     node.otherwise, measured = execute, []
-    monkeypatch.setattr(interfaces, "TOGETHER_MAX", len(DAYS) // 3)
+    monkeypatch.setattr(interfaces, "BATCH_VERSIONS_MAX", len(DAYS) // 3)
     monkeypatch.setattr(GovernedStep, "require_code_unchanged", lambda step: measured.append(step.name))
 
     @dg.asset(

@@ -188,7 +188,7 @@ def test_partitions_of_other_types_are_not_made_alike(node: FakeNode, own: Own) 
 
 
 def test_more_partitions_than_a_view_shows_say_so(own: Own, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comity.steps.storage.duckdb.versions.PARTITIONS_SHOWN", 2)
+    monkeypatch.setattr("comity.steps.storage.duckdb.versions.VIEW_PARTITIONS_MAX", 2)
     storage = own.storage()
     for key in "abc":
         slot = AssetPartition(("released",), key)

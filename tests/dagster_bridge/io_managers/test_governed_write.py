@@ -18,7 +18,7 @@ import pytest
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile
 from comity.dagster_bridge.io_managers.governed_io_manager import AssetReader
 from comity.node.client import CodedReason
-from comity.steps.storage.disk.asset_folder import NEXT_FOLDER, AssetFolder, get_sidecar_path
+from comity.steps.storage.disk.asset_folder import STAGING_FOLDER, AssetFolder, get_sidecar_path
 from comity.steps.storage.files.storage import FilesStorage
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.interfaces import AssetPartition
@@ -49,7 +49,7 @@ class Own:
         return {"io_manager": GovernedFilesIOManager(base=str(self.base), **options)}
 
     def staged(self) -> list[Path]:
-        folder = self.file.parent / NEXT_FOLDER
+        folder = self.file.parent / STAGING_FOLDER
         return sorted(folder.iterdir()) if folder.is_dir() else []
 
 
@@ -148,7 +148,7 @@ def test_staged_bytes_that_somebody_changed_are_discarded(
 
     def tampering(self: FilesStorage, slot: Any, prepared: Any) -> Any:
         staged = stage(self, slot, prepared)
-        staged.beside.write_bytes(b"x" + staged.beside.read_bytes()[1:])
+        staged.staging_path.write_bytes(b"x" + staged.staging_path.read_bytes()[1:])
         return staged
 
     monkeypatch.setattr(FilesStorage, "stage", tampering)

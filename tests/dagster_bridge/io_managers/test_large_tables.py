@@ -53,7 +53,7 @@ GROUPS = (
 
 @pytest.fixture(autouse=True)
 def small_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batches, "LARGE_BYTES", 1_000_000)
+    monkeypatch.setattr(batches, "LARGE_TABLE_BYTES", 1_000_000)
     monkeypatch.setattr(large_files, "LARGE_FILE_BYTES", 1_000)
 
 

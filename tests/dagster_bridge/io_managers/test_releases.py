@@ -112,10 +112,10 @@ async def test_only_a_node_that_knows_no_releases_gives_leave_by_a_404(tmp_path:
     copied = copies.write_copies(Node(tmp_path / "node.sock", "token"), "57" * 32, b"rows", b"")
     if who == "an earlier release":
         assert (tmp_path / "shared" / "copy").read_bytes() == b"rows"
-        assert not copied.refused
+        assert not copied.refusal_causes
     else:
         assert not (tmp_path / "shared").exists()
-        assert [each.code for each in copied.refused] == ["copy_undecided"]
+        assert [each.code for each in copied.refusal_causes] == ["copy_undecided"]
         # It is due: the next run that reads it asks again.
         assert copies.needs_copying(b"", recovered=False)
 

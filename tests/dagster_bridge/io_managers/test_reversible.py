@@ -20,7 +20,7 @@ from comity.dagster_bridge.introspection.gate_facts import (
     read_gate_facts,
     write_gate_facts,
 )
-from comity.dagster_bridge.introspection.reversibility import NO_STORES, collect_reversibility
+from comity.dagster_bridge.introspection.reversibility import NO_VERSIONED_STORES, collect_reversibility
 from comity.node.client import OutputSpec, StepMeasurement
 from comity.node.coalition.policy_templates import RULES_TEMPLATE
 from comity.node.node_dir.keystore import create_key
@@ -119,7 +119,7 @@ def test_gates_that_differ_only_in_their_assets_are_one() -> None:
 def test_an_effect_outside_is_declared_in_so_many_words(said: object) -> None:
     letters = dg.AssetSpec("letters", metadata={"comity/external_effect": said})
     graph = dg.Definitions(assets=[letters]).resolve_asset_graph()
-    outputs = iter_output_specs("step letters", graph, [letters.key], (), NO_STORES, ())
+    outputs = iter_output_specs("step letters", graph, [letters.key], (), NO_VERSIONED_STORES, ())
     declared = said.value if isinstance(said, dg.BoolMetadataValue) else said
     if not isinstance(declared, bool):
         with pytest.raises(ConfigError, match="comity/external_effect metadata on letters"):

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from api_calls import solo
-from comity.dagster_bridge.launch.coordinator import ASK_AGAIN_S_MIN
+from comity.dagster_bridge.launch.coordinator import RELAUNCH_DELAY_S_MIN
 from comity.node.client import MaterializationRequest, StartRequest
 from comity.protocol.serialization.identifiers import sha256
 from command_line import comity
@@ -109,7 +109,7 @@ async def test_a_run_that_is_launched_beside_an_approved_one_waits_for_an_approv
         assert list(desk.made.launched) == [first]
         # What the first one makes is no longer to be made: the officer is asked for the next version.
         desk.make(intent)
-        desk.made.coordinator.poll_runs(time.time() + ASK_AGAIN_S_MIN)
+        desk.made.coordinator.poll_runs(time.time() + RELAUNCH_DELAY_S_MIN)
         desk.until(lambda: desk.made.tags(second)["intent"] != another)
         newest = desk.held(second)
         assert [row["intent"] for row in desk.house.client("reader").list_waiting_intents()] == [newest]

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from comity.dagster_bridge.launch.coordinator import ASK_AGAIN_S_MIN, COMPARE_EVERY_S
+from comity.dagster_bridge.launch.coordinator import RECONCILE_INTERVAL_S, RELAUNCH_DELAY_S_MIN
 from comity.node.client import CodedReason, StepRequest, StepResponse
 from comity.node.client.step_schemas import PartitionReference
 from dagster_queue import Queue
@@ -147,7 +147,7 @@ def test_the_node_is_told_of_every_held_run_that_ends(tmp_path: Path, node: Fake
         assert node.ended == [cancelled]
         made.instance.report_run_canceled(made.run(forced))
         node.remembered = [forced, old, "of another orchestrator"]
-        now = time.time() + COMPARE_EVERY_S
+        now = time.time() + RECONCILE_INTERVAL_S
         made.coordinator.poll_runs(now)
         assert node.ended == [cancelled, forced]
         made.coordinator.poll_runs(now + 100)
@@ -207,15 +207,15 @@ def test_a_run_that_lacks_an_input_is_asked_for_as_soon_as_that_is_here(made: Qu
     node.decisions["a"] = lacking
     run = submitted(made, "a")
     assert (made.status(run), made.tags(run)["reason"]) == ("QUEUED", "input_without_lineage")
-    made.coordinator.poll_runs(asked_at(made, run) + ASK_AGAIN_S_MIN - 1)
+    made.coordinator.poll_runs(asked_at(made, run) + RELAUNCH_DELAY_S_MIN - 1)
     assert made.tags(run)["hold"] == "held"
     # Whoever makes it may have told this node nothing: asked for again, the node asks there.
-    made.coordinator.poll_runs(asked_at(made, run) + ASK_AGAIN_S_MIN)
+    made.coordinator.poll_runs(asked_at(made, run) + RELAUNCH_DELAY_S_MIN)
     made.turn()
     assert (made.tags(run)["hold"], len(node.launches)) == ("held", 2)
     since = made.time(run, "held_since")
     made.instance.add_run_tags(run, {"comity/held_since": str(since - 10_000)})
-    later = asked_at(made, run) + ASK_AGAIN_S_MIN
+    later = asked_at(made, run) + RELAUNCH_DELAY_S_MIN
     made.coordinator.poll_runs(later)
     assert made.tags(run)["hold"] == "held"
     node.stands[run] = "ready"
@@ -233,8 +233,8 @@ def test_a_run_that_is_over_says_of_nothing_that_it_waits_for_it(tmp_path: Path,
         made.instance.run_coordinator.cancel_run(cancelled)
         made.instance.report_run_canceled(made.run(forced))
         node.remembered = [forced]
-        made.coordinator.poll_runs(time.time() + COMPARE_EVERY_S)
-        made.coordinator.poll_runs(time.time() + COMPARE_EVERY_S + 100)
+        made.coordinator.poll_runs(time.time() + RECONCILE_INTERVAL_S)
+        made.coordinator.poll_runs(time.time() + RECONCILE_INTERVAL_S + 100)
         for run in (cancelled, forced, too_long):
             assert made.run(run).is_finished
             assert made.tags(run).items() >= OVER.items()

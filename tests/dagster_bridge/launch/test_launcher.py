@@ -367,7 +367,7 @@ def test_what_is_too_large_for_one_intent_ends_with_a_reason(
 ) -> None:
     from comity.dagster_bridge.introspection import asset_facts
 
-    monkeypatch.setattr(asset_facts, "ITEMS_MAX", 3)
+    monkeypatch.setattr(asset_facts, "INTENT_PARTITIONS_MAX", 3)
     run = submitted(made, "days", partition="mon", last="thu")
     assert (made.status(run), made.tags(run)["reason"]) == ("FAILURE", "facts_invalid")
     assert "Run it in smaller partition ranges" in made.told(run)[0][0]

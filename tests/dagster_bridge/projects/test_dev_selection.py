@@ -107,7 +107,7 @@ def test_a_selection_is_what_dagster_takes_and_what_people_type(project: dg.Defi
 def test_what_cannot_be_made_is_left_out_with_what_depends_on_it(project: dg.Definitions) -> None:
     run = part(project, "*")
     assert {check.name for check in run.job.asset_layer.asset_graph.asset_check_keys} == {"own", "some"}
-    left = run.left_out
+    left = run.skipped
     assert set(left) == {
         "on_request",
         "report",
@@ -124,7 +124,7 @@ def test_what_cannot_be_made_is_left_out_with_what_depends_on_it(project: dg.Def
     assert "--partition south" in left["clinics"]
     assert left["report"] == "it depends on on_request"
     assert left["summary"] == "it depends on clinics"
-    assert set(part(project, "*", "north").left_out) == {
+    assert set(part(project, "*", "north").skipped) == {
         "on_request",
         "report",
         "stored",

@@ -17,7 +17,7 @@ import trio
 
 from agents import RULES, Holder, agent, cells, officer, put, serving
 from comity.node.agents import tables as catalogue
-from comity.node.agents.call_queue import BURST_S, SHARE, AgentCallQueue
+from comity.node.agents.call_queue import BURST_S, THREAD_TIME_SHARE, AgentCallQueue
 from comity.node.client import MaterializationRequest, OutputSpec, StartRequest
 from comity.node.client.agent_client import CancellationToken
 from comity.node.data_subjects.subject_client import upload_subject_index
@@ -241,4 +241,4 @@ async def test_uncounted_calls_get_a_share_of_the_thread(autojump_clock: object)
         async with trio.open_nursery() as nursery:
             for name in ("counted", *["looping"] * 50):
                 nursery.start_soon(loop, name)
-    assert 1_000 * SHARE / 2 < used["looping"] <= 1_000 * SHARE + BURST_S + 1
+    assert 1_000 * THREAD_TIME_SHARE / 2 < used["looping"] <= 1_000 * THREAD_TIME_SHARE + BURST_S + 1

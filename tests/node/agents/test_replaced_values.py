@@ -333,5 +333,5 @@ def test_a_long_lineage_does_not_hide_an_agents_values_after_a_restart(clinic, a
     made(clinic, "history", rows, "hidden/guesses")
     for _ in range(201):
         made(clinic, "history", rows, "history")
-    monkeypatch.setattr("comity.node.intents.execution.masking_lineage._KEPT", {})
+    monkeypatch.setattr("comity.node.intents.execution.masking_lineage._TRACE_CACHE", {})
     assert "an agent chose values in" in error(asking, "FROM history")

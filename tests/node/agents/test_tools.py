@@ -352,7 +352,7 @@ def test_partitions_are_one_table(clinic: Clinic) -> None:
 
 def test_a_call_counts_only_with_its_own_ticket_and_once(clinic: Clinic) -> None:
     client, caller = AgentClient(clinic.member.bridge), clinic.agent.caller
-    (credential,) = client.list_agent_credentials(caller.author.signer.public_key.value.hex())
+    (credential,) = client.list_agent_credentials(caller.identity.signer.public_key.value.hex())
     form = ToolCallRequest("query", {"sql": "SELECT 1"}, "once")
     form = replace(
         form, tickets=base64.b64encode(caller._sign_launch_ticket(credential, form.compute_run_id())).decode()

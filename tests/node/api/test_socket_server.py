@@ -17,7 +17,7 @@ import trio.testing
 
 from comity.node.api import http_server
 from comity.node.api.access import Message, Receive, Scope, Send
-from comity.node.api.http_server import ANSWER_S, KEEP_ALIVE_S, PIECE_BYTES, open_socket, serve
+from comity.node.api.http_server import CHUNK_BYTES, KEEP_ALIVE_S, SEND_TIMEOUT_S, open_socket, serve
 from comity.node.node_dir.node_directory import NodeDirectory
 
 MOST = 8
@@ -137,7 +137,7 @@ async def all_begun(app: Waiting, count: int) -> None:
 async def test_who_does_not_read_its_answer_loses_its_place(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(http_server, "ANSWER_S", 0.2)
+    monkeypatch.setattr(http_server, "SEND_TIMEOUT_S", 0.2)
     app = Waiting()
     async with served(place, app) as door:
         held = [await door.connect(many("/long")) for _ in range(MOST)]
@@ -158,13 +158,13 @@ async def test_a_long_answer_that_is_read_may_take_long(
         while not whole:
             # As much as a socket holds, in nearly the time that there is for a piece.
             await trio.testing.wait_all_tasks_blocked()
-            mock_clock.jump(0.9 * ANSWER_S)
-            enough = data + 4 * PIECE_BYTES
+            mock_clock.jump(0.9 * SEND_TIMEOUT_S)
+            enough = data + 4 * CHUNK_BYTES
             while data < enough and not whole:
-                part = await stream.receive_some(PIECE_BYTES)
+                part = await stream.receive_some(CHUNK_BYTES)
                 assert part
                 data, whole = data + len(part), part.endswith(b"ok")
-        assert trio.current_time() > 10 * ANSWER_S
+        assert trio.current_time() > 10 * SEND_TIMEOUT_S
         assert data > LONG
 
 
@@ -193,7 +193,7 @@ async def everything_of(stream: trio.SocketStream) -> bytes:
 
 
 async def test_of_newcomers_that_wait_there_are_so_many(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_server, "NEWCOMERS_MAX", 3)
+    monkeypatch.setattr(http_server, "WAITING_CONNECTIONS_MAX", 3)
     app = Waiting()
     async with served(place, app) as door:
         asked = [await door.connect(request("/wait")) for _ in range(MOST)]

@@ -9,8 +9,8 @@ import pytest
 import trio
 
 from comity.node.api.step_requests import (
-    HEAD_KNOWN_S,
-    HEAD_UNKNOWN_S,
+    KNOWN_HEAD_TIMEOUT_S,
+    UNKNOWN_HEAD_TIMEOUT_S,
     InputPartition,
     fetch_latest_versions,
     prefetch_step_inputs,
@@ -44,7 +44,7 @@ async def test_a_writer_that_does_not_answer_is_waited_for_once(autojump_clock: 
     ]
     began = trio.current_time()
     await fetch_latest_versions(partners, slots)
-    assert trio.current_time() - began == HEAD_UNKNOWN_S > HEAD_KNOWN_S
+    assert trio.current_time() - began == UNKNOWN_HEAD_TIMEOUT_S > KNOWN_HEAD_TIMEOUT_S
     assert sum(each.startswith(SOUTH) for each in partners.asked) == 400
     assert sum(each.startswith(NORTH) for each in partners.asked) < 400
 

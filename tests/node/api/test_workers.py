@@ -192,7 +192,7 @@ async def test_no_route_lets_a_worker_out_of_its_bounds(place: Path) -> None:
         await make(served.house, made, b"b")
         lineage: Any = await served.house.ask(lambda its: its.get_lineage("plain/b"), "reader")
         calls = outside(answer.intent, started.start, lineage["target"])
-        routes = {route.path for each in (bridge_routes, launch_routes) for route in each.routes.listed}
+        routes = {route.path for each in (bridge_routes, launch_routes) for route in each.routes.operations}
         assert routes == calls.keys() | UNBOUNDED | OF_RUNS
         for route, call in calls.items():
             with pytest.raises(NotPermittedError) as raised:
@@ -260,7 +260,7 @@ async def test_a_worker_of_a_preview_works_in_no_other_realm(place: Path) -> Non
 async def test_a_request_whose_answer_is_lost_is_answered_again_and_recorded_once(
     place: Path, cut: Cut, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comity.steps.node_access.retrying_client.PAUSE_S", 0.02)
+    monkeypatch.setattr("comity.steps.node_access.retrying_client.RETRY_INTERVAL_S", 0.02)
     async with serving(place) as served:
         proxy = CuttingProxy(await served.issue("etl", "plain/**"), served.house.home)
         with proxy.running() as access:
@@ -299,7 +299,7 @@ async def test_a_request_whose_answer_is_lost_is_answered_again_and_recorded_onc
 async def test_a_certificate_that_ends_is_renewed_without_a_restart(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comity.node.api.worker_port.RENEW_EVERY_S", 0.05)
+    monkeypatch.setattr("comity.node.api.worker_port.RENEWAL_INTERVAL_S", 0.05)
     async with serving(place) as served:
         home, config = served.house.home, read_config(served.house.home.config)
         host, port = config.workers_listen.split(":")

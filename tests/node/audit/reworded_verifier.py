@@ -53,7 +53,7 @@ def verify_reworded() -> dict[str, Any]:
     SourceFileLoader.get_code = reword_code
     from comity.node.messages.catalog import load_catalog
     from comity.node.messages.reason_text import format_cause
-    from comity.protocol.bodies.engine_media_types import VIEW_SEEN
+    from comity.protocol.bodies.engine_media_types import VIEW_MESSAGE
     from report_vectors import OF_FORMS, result_of
 
     for page in (page for of_code in load_catalog().values() for page in of_code if page.sentence):
@@ -64,7 +64,7 @@ def verify_reworded() -> dict[str, Any]:
         for vector in json.loads((folder / "expected.json").read_text())
         if vector["result"]["status"] == 0 and result_of(folder, vector) != vector["result"]
     ]
-    live = [format_cause("intent_expired", {}), VIEW_SEEN]
+    live = [format_cause("intent_expired", {}), VIEW_MESSAGE]
     return {
         "is_reworded": all(text.startswith(MARKER) for text in live),
         "failures": failures,

@@ -12,7 +12,7 @@ import trio
 from structlog.testing import capture_logs
 
 from audited import month, rows_of, sign_again, signed_again
-from comity.node.audit.statement import FORM
+from comity.node.audit.statement import CURRENT_FORMAT
 from comity.node.audit.wording import load_wording
 from comity.protocol.errors import ComityError
 from command_line import comity
@@ -108,7 +108,7 @@ def test_no_decline_and_no_rollback_can_be_left_out_with_its_record(reports, pla
             "comity.node.audit.row_sources.is_approval_or_decline", lambda word: word.body.claim == "approval"
         )
     else:
-        monkeypatch.setattr("comity.node.audit.row_sources.ADVERSE", ("revocation",))
+        monkeypatch.setattr("comity.node.audit.row_sources.ADVERSE_RECORD_KINDS", ("revocation",))
     comity("audit", "--home", north.home.path, "--out", place / "report", status=1)
     monkeypatch.undo()
     assert "has no row for" in comity("verify", place / "report", status=1).output
@@ -116,7 +116,7 @@ def test_no_decline_and_no_rollback_can_be_left_out_with_its_record(reports, pla
 
 def test_a_row_without_its_proof_is_the_operators_word_and_is_not_whole(reports, place):
     north, report = reports
-    unproved = load_wording(FORM)("own.unproved")
+    unproved = load_wording(CURRENT_FORMAT)("own.unproved")
     lie = {"outcome": "execute", "bundle": "", "own_word": unproved, "text": "All is well."}
     rows = [row | lie if row["outcome"] == "refuse" else row for row in rows_of(report)]
     folder = with_rows(report, north, place / "report", rows)
@@ -137,7 +137,7 @@ def test_text_of_the_statement_is_marked(reports):
 def test_an_earlier_form_is_no_escape(reports, place, monkeypatch):
     north, report = reports
     with monkeypatch.context() as patched:
-        patched.setattr("comity.node.audit.statement.FORM", 5)
+        patched.setattr("comity.node.audit.statement.CURRENT_FORMAT", 5)
         comity("audit", "--home", north.home.path, "--out", place / "fifth")
     folder = signed_again(place / "fifth", north, "statement.json", '"v": 5', '"v": 4')
     folder = signed_again(folder, north, "report.html", "was refused", "was welcome")
@@ -154,7 +154,7 @@ def test_an_earlier_form_is_no_escape(reports, place, monkeypatch):
 @pytest.mark.parametrize(("written", "claimed"), [(7, 6), (6, 7), (7, 5), (5, 7)])
 def test_rejects_the_wording_of_another_format(reports, place, monkeypatch, written, claimed):
     north, _ = reports
-    monkeypatch.setattr("comity.node.audit.statement.FORM", written)
+    monkeypatch.setattr("comity.node.audit.statement.CURRENT_FORMAT", written)
     for name, options in (("rows", ()), ("empty", ("--until", "2020-01-01"))):
         comity("audit", "--home", north.home.path, "--out", place / name, *options)
         checked = comity("verify", place / name, "--json").json
@@ -173,12 +173,12 @@ def test_rejects_the_wording_of_another_format(reports, place, monkeypatch, writ
 )
 def test_rejects_a_single_phrase_from_an_earlier_format(reports, name, key):
     north, report = reports
-    folder = signed_again(report, north, name, load_wording(FORM)(key), load_wording(6)(key))
+    folder = signed_again(report, north, name, load_wording(CURRENT_FORMAT)(key), load_wording(6)(key))
     assert name in comity("verify", folder, status=1).errors
 
 
 def test_a_row_cannot_ignore_a_revocation_in_the_log(reports, place, monkeypatch):
-    monkeypatch.setattr("comity.node.audit.row_sources.ADVERSE", ("actuation", "verification"))
+    monkeypatch.setattr("comity.node.audit.row_sources.ADVERSE_RECORD_KINDS", ("actuation", "verification"))
     comity("audit", "--home", reports[0].home.path, "--out", place / "report")
     assert "in these columns: outcome" in comity("verify", place / "report", status=1).errors
 

@@ -233,13 +233,15 @@ def test_a_pruning_covers_its_own_records_and_no_change_of_control(
         (late,) = store.get([bytes.fromhex(clinic.refusal)])
         store.put(
             [
-                cores[whole.home].identity.author.create_record(
+                cores[whole.home].identity.signing_identity.create_record(
                     "refusal", decode_body(late), late.header.at - 1
                 )
             ],
             own=True,
         )
-        write_control_record(store, cores[whole.home].identity.author, int(time.time()), "pruned", {})
+        write_control_record(
+            store, cores[whole.home].identity.signing_identity, int(time.time()), "pruned", {}
+        )
     pruned = whole.copy(place)
     with open_store(pruned.home.store) as store:
         prune_stopped_node(pruned.home, store, plan_pruning(store, int(time.time()) + 1))
@@ -287,7 +289,9 @@ def test_a_proof_of_two_histories_stands_in_the_report(clinic: Clinic, place: Pa
         )
         proof = build_fork_proof(other, one, way, IncrementalMerkleTree(ids[:size]).compute_root())
         for body in (proof, msgspec.structs.replace(proof, records=(notes[0], notes[0]))):
-            core.store.put([core.identity.author.create_record("misbehaviour", body, int(time.time()))])
+            core.store.put(
+                [core.identity.signing_identity.create_record("misbehaviour", body, int(time.time()))]
+            )
     log = copy.audit()[1]["log"]
     assert log["two_histories"] == [one.checkpoint.origin]
     assert any("two conflicting histories" in each for each in log["exceptions"])

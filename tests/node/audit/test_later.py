@@ -92,12 +92,14 @@ async def test_each_decision_and_answer_has_its_row_also_against_a_node_that_hid
     line = next(e for e in (place / "all/decisions.jsonl").read_text().splitlines(True) if '"execute"' in e)
     hidden = signed_again(place / "all", house, "decisions.jsonl", line, "")
     assert "is missing the `execute` row" in comity("verify", hidden, status=1).errors
-    relabelled = signed_again(place / "all", house, "statement.json", f'"v": {statement.FORM}', '"v": 1')
+    relabelled = signed_again(
+        place / "all", house, "statement.json", f'"v": {statement.CURRENT_FORMAT}', '"v": 1'
+    )
     assert "the fields that format 1 requires" in comity("verify", relabelled, status=1).errors
     # The node writes the form of an earlier release.
     with monkeypatch.context() as patched:
         patched.setattr(RowSource, "derive_rows", rows_v1.derive_v1_rows)
-        patched.setattr(statement, "FORM", 1)
+        patched.setattr(statement, "CURRENT_FORMAT", 1)
         patched.setattr(LogWriter, "write", lambda *_, **__: None)
         await run(house, "audit", "--out", place / "first")
     checked = comity("verify", place / "first", "--json").json
@@ -149,7 +151,7 @@ async def test_findings_after_the_period_are_told_if_their_author_has_a_say(plac
     text = (place / "report/report.html").read_text()
     assert "Its key is considered compromised as of" in text
     assert "anna" not in text + json.dumps(listed)
-    cheated = signed_again(place / "report", north, row_writing.LINES, "stolen_since=", "known_since=")
+    cheated = signed_again(place / "report", north, row_writing.JSONL_FILE, "stolen_since=", "known_since=")
     assert "found_since" in comity("verify", cheated, status=1).errors
 
 

@@ -221,7 +221,7 @@ def test_nobody_changes_a_report_unseen_and_neither_does_its_node(stopped_month)
 
 
 async def test_a_deleted_decision_is_found_and_named(place: Path, monkeypatch) -> None:
-    monkeypatch.setattr(peer_requests, "VOTED_MAX", 2)
+    monkeypatch.setattr(peer_requests, "REPORTED_VOTES_MAX", 2)
     async with month(place, busy=False) as m:
         for name in "abcde":
             await make(m.north, await m.ask(name, f"plain/{name}"), b"x")

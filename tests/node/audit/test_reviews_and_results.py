@@ -46,7 +46,7 @@ async def holder(house, place: Path, kind: str, name: str):
 @pytest.fixture(autouse=True)
 def looks_without_rows(monkeypatch) -> None:
     """These nodes have no runner to show rows, so they take a look as any other record."""
-    monkeypatch.setattr("comity.node.intents.submitted_records.LOOKED", "no claim")
+    monkeypatch.setattr("comity.node.intents.submitted_records.PREVIEW_CLAIM", "no claim")
 
 
 async def test_reviewers_and_answers_follow_from_the_records_of_a_report(place: Path) -> None:

@@ -9,7 +9,13 @@ from msgspec.structs import replace
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.audit.past_governance import GovernanceHistory
-from comity.node.audit.timeline import NAMED_MAX, ArrivalWindow, Timeline, belongs_in_timeline, build_timeline
+from comity.node.audit.timeline import (
+    LISTED_ITEMS_MAX,
+    ArrivalWindow,
+    Timeline,
+    belongs_in_timeline,
+    build_timeline,
+)
 from comity.node.derived_state.audit_mode_records import AuditModeScope
 from comity.node.store.history import decode_stored_record
 from comity.protocol.bodies.control_changes import compute_control_subject
@@ -83,7 +89,7 @@ def test_the_seconds_that_are_not_green(world: World, said: list, green: tuple, 
 
 def test_audit_mode_names_its_assets_and_a_cut_list_says_so(world: World) -> None:
     many = AuditModeScope(tuple(f"{NORTH}/table_{number}" for number in range(500)))
-    parts = [ON, *many.to_record_parameters(), OFF, *[ON, OFF] * NAMED_MAX]
+    parts = [ON, *many.to_record_parameters(), OFF, *[ON, OFF] * LISTED_ITEMS_MAX]
     found = timeline(world, [control(world, at, "audit_mode", each) for at, each in enumerate(parts)], 0, 99)
     begins, changes, ends = found.events[:3]
     assert (begins.what, begins.text) == (

@@ -14,7 +14,7 @@ import pytest
 
 from comity.node.audit.log_verdict import LogVerdict
 from comity.node.audit.reason_messages import describe_report_reason
-from comity.node.audit.statement import FORM
+from comity.node.audit.statement import CURRENT_FORMAT
 from comity.node.audit.store_gaps import StoreCoverage
 from comity.node.audit.templates import load_templates
 from comity.node.audit.wording import load_wording
@@ -35,7 +35,7 @@ def read_wording(form: int) -> list[str]:
 
 
 def test_newest_format_has_vectors() -> None:
-    assert max(OF_FORMS) == FORM
+    assert max(OF_FORMS) == CURRENT_FORMAT
 
 
 @pytest.mark.parametrize("form", [form for form in OF_FORMS if form >= 7])
@@ -177,4 +177,7 @@ def test_terms_use_the_wording_of_their_format(
 def test_restore_is_recognized_by_its_field_or_its_released_text(
     coverage: StoreCoverage, *, is_doubted: bool
 ) -> None:
-    assert bool(LogVerdict(words=load_wording(FORM), coverage=coverage).list_all_doubts()) == is_doubted
+    assert (
+        bool(LogVerdict(words=load_wording(CURRENT_FORMAT), coverage=coverage).list_all_doubts())
+        == is_doubted
+    )

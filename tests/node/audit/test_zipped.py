@@ -17,7 +17,7 @@ from zipfile import ZIP_BZIP2, ZIP_DEFLATED, ZipFile, ZipInfo
 import pytest
 
 from comity.node.audit import zip_extraction
-from comity.node.audit.zip_extraction import OUTSIDE, extract_if_zipped, is_zip
+from comity.node.audit.zip_extraction import OUTSIDE_FOLDER, extract_if_zipped, is_zip
 from comity.protocol.errors import ConfigError, DecodeError
 
 pytestmark = pytest.mark.filterwarnings("ignore:Duplicate name")
@@ -101,7 +101,11 @@ def test_the_report_is_unpacked(unpack, program):
 
 def test_foreign_files_stay_visible(unpack):
     data = zip_of("read me.html", "__MACOSX/a.html", "may/a/b/XX").replace(b"XX", "é".encode())
-    assert unpack(data).keys() - REPORT == {f"{OUTSIDE}/read me.html", f"{OUTSIDE}/__MACOSX/a.html", "a/b/é"}
+    assert unpack(data).keys() - REPORT == {
+        f"{OUTSIDE_FOLDER}/read me.html",
+        f"{OUTSIDE_FOLDER}/__MACOSX/a.html",
+        "a/b/é",
+    }
     assert "ü" in unpack(second_name("may/ü"))
 
 

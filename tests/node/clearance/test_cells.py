@@ -14,7 +14,7 @@ import pytest
 
 from cleared_clinic import HOME_RULES, ClearedClinic, at_home, release
 from comity.attestation.authority.authoring import NO_SALT
-from comity.node.access_checks.condition_table import TABLE
+from comity.node.access_checks.condition_table import CONDITION_TABLE
 from comity.node.access_checks.request import AccessKind
 from comity.node.client.step_schemas import CheckRequest, VerificationRequest
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -70,7 +70,7 @@ QUICK = ("rules_withhold_no_more", "is_not_invalidated", "applied_lists_are_curr
 @pytest.fixture(scope="module")
 def clinic():
     with pytest.MonkeyPatch.context() as patch, studies(expected=("coalition_out",)) as here:
-        patch.setattr("comity.node.periodic_tasks.FOLLOW_EVERY_S", 0.5)
+        patch.setattr("comity.node.periodic_tasks.REFRESH_INTERVAL_S", 0.5)
         running = ClearedClinic(here).found(patch)
         running.patch = patch
         yield running
@@ -81,10 +81,10 @@ def test_each_condition_and_each_use_has_its_cells():
     # The scene `applied_lists_are_current` makes both conditions on lists false.
     # It has no export either. tests/steps/test_closed_exports.py tries one after a restore.
     without_scene = {"answer_is_for_its_asker", "named_lists_are_current", "nothing_leaves_by_restored_rules"}
-    assert {row.condition.__name__ for row in TABLE} - EXPECTED.keys() == without_scene
+    assert {row.condition.__name__ for row in CONDITION_TABLE} - EXPECTED.keys() == without_scene
     assert EXPECTED["share_is_confirmed"] == EXPECTED["restore_is_confirmed"]
     assert set(get_args(AccessKind)) <= set(COLUMNS)
-    assert all(reason.endswith(".") for row in TABLE for reason in row.exempt.values())
+    assert all(reason.endswith(".") for row in CONDITION_TABLE for reason in row.exempt.values())
 
 
 @pytest.mark.slow
@@ -237,7 +237,7 @@ def receiver_is_member(clinic):
     clinic.north.comity("coalition", "leave", "--at-once", "--coalition", "alliance")
     yield
     for home in NodeDirectory(clinic.north.home).list_coalitions():
-        home.left.unlink(missing_ok=True)
+        home.left_marker.unlink(missing_ok=True)
 
 
 def asset_is_shared(clinic):
@@ -253,10 +253,10 @@ def node_may_sign(clinic):
     """As after a start on a disk that a witness has shown to be set back."""
     cores = [service.core for (member, _), service in clinic.services.items() if member == NORTH]
     for core in cores:
-        core.was_set_back = True
+        core.was_disk_reverted = True
     yield
     for core in cores:
-        core.was_set_back = False
+        core.was_disk_reverted = False
 
 
 def coalitions_are_open(clinic):
@@ -288,8 +288,8 @@ def permit_has_its_certificate(clinic):
     """The institute signs permits with its own vote alone."""
 
     def forged(core, frame):
-        permit, author = core.holdings.get(frame.permit), core.identity.author
-        own = tuple(vote for vote in permit.body.votes if core.holdings.get(vote).member == INSTITUTE)
+        permit, author = core.record_set.get(frame.permit), core.identity.signing_identity
+        own = tuple(vote for vote in permit.body.votes if core.record_set.get(vote).member == INSTITUTE)
         body = msgspec.structs.replace(permit.body, salt=NO_SALT, votes=own)
         record = author.create_record("permit", body, permit.header.at, subject=permit.header.subject)
         signature = author.signer.sign(encode_recipient_statement(frame.recipient, record.id))
@@ -310,10 +310,12 @@ def permit_is_of_this_epoch(clinic):
 
 def quorum_stands(clinic):
     def second_vote(core):
-        permit = core.holdings.get(clinic.frames["regional"].permit)
-        (vote,) = (one for one in map(core.holdings.get, permit.body.votes) if one.member == INSTITUTE)
+        permit = core.record_set.get(clinic.frames["regional"].permit)
+        (vote,) = (one for one in map(core.record_set.get, permit.body.votes) if one.member == INSTITUTE)
         body = msgspec.structs.replace(vote.body, salt=NO_SALT, expires=vote.body.expires - 1)
-        return core.identity.author.create_record("vote", body, vote.body.t, subject=vote.header.subject)
+        return core.identity.signing_identity.create_record(
+            "vote", body, vote.body.t, subject=vote.header.subject
+        )
 
     vote = clinic.in_core(INSTITUTE, "alliance", second_vote)
     clinic.in_core(NORTH, "alliance", lambda core: core.admit_records([vote]))

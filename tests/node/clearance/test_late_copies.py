@@ -12,7 +12,7 @@ import pytest
 import comity
 from agents import Holder
 from comity.node.access_checks.authorization import AccessGrant, authorize_access
-from comity.node.access_checks.condition_table import TABLE
+from comity.node.access_checks.condition_table import CONDITION_TABLE
 from comity.node.access_checks.request import AccessKind, AccessRequest
 from comity.node.client import NodeError, StartRequest
 from comity.node.client.governance_schemas import ReleaseRequest
@@ -267,7 +267,7 @@ def test_the_specification_has_the_table():
     }
     assert rows == {
         row.condition.__name__: [use for use in get_args(AccessKind) if use not in row.exempt]
-        for row in TABLE
+        for row in CONDITION_TABLE
     }
 
 

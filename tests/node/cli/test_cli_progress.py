@@ -37,7 +37,7 @@ class Screen(io.StringIO):
 
 @pytest.fixture
 def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cli_progress, "SHOWN_AFTER_S", 0.0)
+    monkeypatch.setattr(cli_progress, "DISPLAY_DELAY_S", 0.0)
 
 
 def on(screen: io.StringIO) -> Console:

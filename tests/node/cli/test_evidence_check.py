@@ -157,7 +157,8 @@ def test_wrong_input_is_explained(saved, tmp_path):
 @pytest.mark.slow
 def test_it_needs_no_home_and_no_packages_of_a_node(saved, tmp_path):
     program = (
-        "import sys; from comity.node.cli.terminal.commands import EXTRAS; sys.modules.update(dict.fromkeys(EXTRAS));"
+        "import sys; from comity.node.cli.terminal.commands import NODE_EXTRA_PACKAGES;"
+        " sys.modules.update(dict.fromkeys(NODE_EXTRA_PACKAGES));"
         " from comity.node.cli import main; main()"
     )
     words = [sys.executable, "-P", "-c", program, "evidence", "check", *saved(encode(QUOTED))]

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from typer import rich_utils
 
-from comity.node.cli.terminal.command_list import _MEANT, GROUPS
+from comity.node.cli.terminal.command_list import _SYNONYMS, GROUPS
 from command_line import comity, commands
 
 PRIVATE = re.compile(
@@ -79,4 +79,4 @@ def test_a_word_without_a_likeness_gets_no_hint() -> None:
 
 def test_hints_name_commands_that_exist() -> None:
     known = {name for name, _ in help_texts("comity", commands())} | {"comity --help", "comity --version"}
-    assert {f"comity {each}" for meant in _MEANT.values() for each in meant} <= known
+    assert {f"comity {each}" for meant in _SYNONYMS.values() for each in meant} <= known

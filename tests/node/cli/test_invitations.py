@@ -24,7 +24,7 @@ import pytest
 import trio
 
 from comity import Files, WriteRefused, step
-from comity.attestation.bundles.engine_ids import NEWEST, compute_engine_id
+from comity.attestation.bundles.engine_ids import NEWEST_EDITION, compute_engine_id
 from comity.gossip.invitees import derive_invitee_key
 from comity.gossip.libp2p_invitees import connect_to_inviter
 from comity.node.cli.membership import inviter as inviting
@@ -347,13 +347,13 @@ def test_an_invitation_is_closed_only_on_request_and_if_the_newcomer_can_judge_i
         assert offer is not None
         file = parse_coalition_file(offer.file)
         assert file.draft is not None
-        assert decode_epoch(file.draft).engines == (compute_engine_id(Edition(min(edition, NEWEST))),)
+        assert decode_epoch(file.draft).engines == (compute_engine_id(Edition(min(edition, NEWEST_EDITION))),)
         told = re.findall(r"Exports are (\w+)", inviter.until("Sending the member list"))
         inviter.process.kill()
         return *get_epoch_policies(file, file.draft)["main"].closed, *told
 
-    assert offered(NEWEST) == offered(NEWEST, "--open", terminal=True) == ("open",)
-    assert offered(NEWEST + 1, "--closed") == ("outgoing", "closed")
+    assert offered(NEWEST_EDITION) == offered(NEWEST_EDITION, "--open", terminal=True) == ("open",)
+    assert offered(NEWEST_EDITION + 1, "--closed") == ("outgoing", "closed")
     assert offered(Edition.FIFTH, terminal=True) == ("open",)
     inviter = town.run(clinic, "coalition", *STUDY, *expecting, "--closed")
     code = parse_invitation_code(inviter.code())

@@ -118,7 +118,7 @@ class Starting:
 
 
 def test_who_waits_for_a_node_waits_for_its_start_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_status, "POLL_S", 0.0)
+    monkeypatch.setattr(node_status, "POLL_INTERVAL_S", 0.0)
     assert node_status.wait_for_status(cast(NodeClient, Starting()), "quorum", 60.0)["votes"] is True
     with pytest.raises(NodeNotRunningError):
         node_status.wait_for_status(cast(NodeClient, Starting()), "quorum", 0.0)

@@ -196,8 +196,8 @@ def test_a_file_in_which_nothing_is_left_to_sign_is_joined_and_not_proposed(plac
 def test_a_proposal_names_the_rules_and_assets_that_change() -> None:
     world = World()
     core = still(world, NORTH)
-    before = core.holdings.epoch.body
-    (old,) = (core.holdings.find_by_body_digest("policy", digest) for digest in before.policies)
+    before = core.record_set.epoch.body
+    (old,) = (core.record_set.find_by_body_digest("policy", digest) for digest in before.policies)
     assert old is not None
     rules = old.body.rules + '@id("more") permit(principal, action, resource);'
     policy = world[NORTH].owner.create_record(
@@ -212,7 +212,7 @@ def test_a_proposal_names_the_rules_and_assets_that_change() -> None:
         )
         for kind, record in (
             ("policy", old),
-            ("taxonomy", core.holdings.find_by_body_digest("taxonomy", before.taxonomy)),
+            ("taxonomy", core.record_set.find_by_body_digest("taxonomy", before.taxonomy)),
         )
         if record is not None
     ]

@@ -16,7 +16,7 @@ from comity.node.client import NodeError
 from comity.node.clock import DAY_S
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.worker_tokens import authenticate_worker_token, issue_worker_token
-from comity.node.notify.health_changes import LASTING_S, HealthChangeDetector
+from comity.node.notify.health_changes import PERSISTENT_AFTER_S, HealthChangeDetector
 from comity.node.signing.context import now
 from command_line import comity
 from metrics_read import scraped
@@ -344,5 +344,12 @@ def test_webhook_and_metrics_have_the_problem_of_the_status(here, north):
 def test_the_webhook_hears_of_ends_at_once_and_of_lasting_outages():
     ended, away = ({"check": check, "about": ""} for check in ("credentials", "peer"))
     changes = HealthChangeDetector()
-    looks = [([], 0), ([away], 5), ([ended, away], 10), ([ended, away], 5 + LASTING_S), ([], 300), ([], 400)]
+    looks = [
+        ([], 0),
+        ([away], 5),
+        ([ended, away], 10),
+        ([ended, away], 5 + PERSISTENT_AFTER_S),
+        ([], 300),
+        ([], 400),
+    ]
     assert [changes.detect_change(*look) for look in looks] == [None, None, [ended], [ended, away], [], None]

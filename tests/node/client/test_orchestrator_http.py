@@ -311,7 +311,7 @@ def test_a_token_is_given_beside_the_command_line(monkeypatch: pytest.MonkeyPatc
 
 
 def test_an_answer_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "ANSWER_BYTES_MAX", 100)
+    monkeypatch.setattr(module, "RESPONSE_BYTES_MAX", 100)
     with (
         webserver(data("x" * 200)) as (web, _),
         pytest.raises(OrchestratorError, match="larger than 100 bytes"),

@@ -34,7 +34,7 @@ from comity.node.node_dir.tokens import read_token, read_tokens
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Taxonomy
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
-from comity.protocol.limits import ASK_AHEAD_S
+from comity.protocol.limits import VOTE_REQUEST_AHEAD_S
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 from houses import card_of, draft, found, hand_of, join, make_member, no_passphrase, sign
 from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, policy_body, taxonomy_body
@@ -355,7 +355,7 @@ def test_a_policy_that_the_epoch_does_not_name_changes_nothing(file, homes) -> N
     holdings = require_joinable(replace(file, records=(*file.records, own)), card_of(homes[NORTH]), NOW)
     governance = holdings.get_governance()
     assert governance is not None
-    assert [bundle.policy.rules for bundle in governance.bundles] == [policy_body().rules]
+    assert [bundle.policy.rules for bundle in governance.policies] == [policy_body().rules]
 
 
 def test_an_engine_that_the_coalition_does_not_accept_does_not_join(
@@ -413,7 +413,7 @@ def test_other_policies_come_with_the_next_epoch(file, homes) -> None:
     holdings, _ = verify_coalition_file(grown)
     governance = holdings.get_governance()
     assert governance is not None
-    assert governance.bundles[0].policy.rules.endswith("// changed\n")
+    assert governance.policies[0].policy.rules.endswith("// changed\n")
     assert decode_epoch(grown.epochs[1]).taxonomy == decode_epoch(grown.epochs[0]).taxonomy
 
 
@@ -495,11 +495,11 @@ def test_an_epoch_that_begins_later_is_not_signed(homes: dict[str, NodeDirectory
     assert file.draft is not None
     started = decode_epoch(file.draft).started
     with pytest.raises(ConfigError) as caught:
-        sign(file, second, now=started - ASK_AHEAD_S - 1)
+        sign(file, second, now=started - VOTE_REQUEST_AHEAD_S - 1)
     assert format_utc_timestamp(started) in str(caught.value)
-    assert format_utc_timestamp(started - ASK_AHEAD_S - 1) in str(caught.value)
+    assert format_utc_timestamp(started - VOTE_REQUEST_AHEAD_S - 1) in str(caught.value)
     assert "Epoch 0 starts at" in str(caught.value)
-    signed = sign(file, second, now=started - ASK_AHEAD_S)
+    signed = sign(file, second, now=started - VOTE_REQUEST_AHEAD_S)
     assert card_of(second).member not in list_missing_signers(signed)
     assert card_of(first).member not in list_missing_signers(signed)
 
@@ -510,7 +510,7 @@ def test_an_epoch_that_begins_later_is_neither_drafted_nor_joined(file, homes) -
     started = decode_epoch(file.epochs[0]).started
     author = hand_of(home).load_organization_identity(None, file.coalition)
     with pytest.raises(ConfigError, match="Epoch 1 starts at"):
-        draft_next_epoch(file, author, started - ASK_AHEAD_S - 1, publishers=[NORTH])
+        draft_next_epoch(file, author, started - VOTE_REQUEST_AHEAD_S - 1, publishers=[NORTH])
     with pytest.raises(ConfigError, match="Epoch 0 starts at"):
-        require_joinable(file, card_of(home), started - ASK_AHEAD_S - 1)
-    assert require_joinable(file, card_of(home), started - ASK_AHEAD_S).epoch.number == 0
+        require_joinable(file, card_of(home), started - VOTE_REQUEST_AHEAD_S - 1)
+    assert require_joinable(file, card_of(home), started - VOTE_REQUEST_AHEAD_S).epoch.number == 0

@@ -89,7 +89,7 @@ def verdicts(state: Any) -> list[str]:
     answers = {"status": state, "coalition": {"members": []}}
     return [
         each.verdict
-        for each in check_peers(DoctorContext(NodeDirectory(Path()), SystemClock(), {}, answers=answers))
+        for each in check_peers(DoctorContext(NodeDirectory(Path()), SystemClock(), {}, responses=answers))
     ]
 
 

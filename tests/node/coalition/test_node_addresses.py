@@ -19,7 +19,7 @@ NODE = f"spiffe://{NORTH}/node/n1"
 
 def tell(north: CoalitionCore, south: CoalitionCore) -> dict[str, tuple[str, ...]]:
     """Give all that one node holds to another, and return the addresses that it learns."""
-    south.admit_records(record.record for record in north.holdings.state)
+    south.admit_records(record.record for record in north.record_set.state)
     return get_published_addresses(south)
 
 
@@ -28,7 +28,7 @@ def test_the_newest_addresses_of_a_node_count_until_it_has_none() -> None:
     north, south = still(world, NORTH), still(world, SOUTH)
     assert tell(north, south) == {}
     publish_addresses(north, ())
-    assert not north.holdings.state.count("address"), "there is nothing to end"
+    assert not north.record_set.state.count("address"), "there is nothing to end"
     for addresses in ((HERE,), (THERE, HERE)):
         publish_addresses(north, addresses)
         assert tell(north, south) == {NODE: addresses}
@@ -42,7 +42,7 @@ def test_a_node_says_the_same_once() -> None:
     north = still(World(), NORTH)
     for _ in range(3):
         publish_addresses(north, (HERE,))
-    assert north.holdings.state.count("address") == 1
+    assert north.record_set.state.count("address") == 1
 
 
 def test_a_new_address_is_used_at_once() -> None:

@@ -16,7 +16,7 @@ from comity.node.coalition.initial_policy import (
     propose_policy_additions,
     write_missing_policy_files,
 )
-from comity.node.coalition.personal_column_names import USUAL_NAMES, detect_personal_columns
+from comity.node.coalition.personal_column_names import COMMON_PERSONAL_NAMES, detect_personal_columns
 from comity.node.coalition.policy_editions import require_supported_policies
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
@@ -127,7 +127,7 @@ def test_a_store_of_another_service_is_only_named(tmp_path: Path) -> None:
 
 
 def test_the_usual_names_look_personal() -> None:
-    assert [name for name in USUAL_NAMES.split() if not detect_personal_columns("t", [name])] == []
+    assert [name for name in COMMON_PERSONAL_NAMES.split() if not detect_personal_columns("t", [name])] == []
 
 
 def own_names(folder: Path) -> dict[str, list[str]]:

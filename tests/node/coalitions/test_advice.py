@@ -15,7 +15,12 @@ from comity.node.client.local_node import LocalNode, find_latest_local_node
 from comity.node.coalition.cards import read_card, write_card
 from comity.node.coalition.coalition_file import read_coalition_file
 from comity.node.local_node.project_rules import apply_project_policy
-from comity.node.messages.commands import ACTING, LOOKING, NEED_COALITION, add_coalition_option
+from comity.node.messages.commands import (
+    COMMANDS_NEEDING_COALITION,
+    COMMANDS_NEEDING_HOME,
+    READ_ONLY_COMMANDS,
+    add_coalition_option,
+)
 from comity.node.views import connectivity
 from command_line import comity, commands
 from houses import short_folder
@@ -42,7 +47,7 @@ def test_commands_in_a_text_get_the_coalition(text: str, completed: str) -> None
 
 
 def test_the_listed_commands_have_the_options() -> None:
-    for name in NEED_COALITION | LOOKING | ACTING:
+    for name in COMMANDS_NEEDING_COALITION | READ_ONLY_COMMANDS | COMMANDS_NEEDING_HOME:
         command = commands()
         for word in name.split():
             command = command.commands[word]

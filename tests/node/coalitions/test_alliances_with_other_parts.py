@@ -30,7 +30,7 @@ pytestmark = pytest.mark.slow_file
 @pytest.fixture
 def after_hours(monkeypatch):
     """Sets the clocks of all nodes ahead."""
-    monkeypatch.setattr(voucher_collector, "ROUND_EVERY_S", 0.0)
+    monkeypatch.setattr(voucher_collector, "FULL_ROUND_INTERVAL_S", 0.0)
     monkeypatch.setattr(EarlierClock, "now", lambda self: int(self.get_precise_time()))
     return lambda hours: monkeypatch.setattr(
         EarlierClock, "get_precise_time", lambda self: SystemClock.get_precise_time(self) + hours * HOUR_S

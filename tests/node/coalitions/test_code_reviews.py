@@ -69,7 +69,7 @@ class Checkout:
     @property
     def lists(self) -> list[dict[str, str]]:
         (found,) = find_asset_sources(self.folder, [self.asset])
-        return found.lists
+        return found.file_lists
 
     def run(self, member: Member, **changes: Any) -> StepResponse:
         """The answer to a step with this code, once the members have voted."""
@@ -162,7 +162,7 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
     work.change("fourth")
     (ended,) = work.sign(ann, "review", "letters", status=1)["statements"]
     assert "is not valid: it expired" in wanted(work.run(north))
-    monkeypatch.setattr(code_file_lists, "SOURCES_KEPT_MAX", 4)
+    monkeypatch.setattr(code_file_lists, "SOURCES_STORED_MAX", 4)
     after_pruning(north, work, review, ended)
 
 

@@ -80,7 +80,7 @@ def test_a_command_that_cannot_know_lists_the_coalitions(
 def test_a_coalition_that_was_left_decides_nothing_until_it_is_joined_again(
     here: Studies, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comity.node.periodic_tasks.LOOK_EVERY_S", 0.3)
+    monkeypatch.setattr("comity.node.periodic_tasks.POLL_INTERVAL_S", 0.3)
     north, institute = clinic_and_institute(here, "", on("released", REFUSED))
     north.comity("coalition", "leave", "--at-once", "--coalition", "study")
     eventually(lambda: north.step("released").outcome == "execute")

@@ -68,7 +68,7 @@ def test_each_coalition_gets_its_own_record_before_a_step_runs(here: Studies) ->
         north.comity("observe", "start", "secret_patients")
     assert (modes(home), modes(study)) == ([AuditModeScope((secret,))], [AuditModeScope((), 1)])
 
-    home.observed.write_text(json.dumps([released]))
+    home.audit_mode_file.write_text(json.dumps([released]))
     assert north.step("released").outcome == "ungoverned"
     assert modes(home)[-1] == modes(study)[-1] == AuditModeScope((released,))
     north.comity("observe", "start", "secret_patients")
@@ -85,7 +85,7 @@ def test_each_coalition_gets_its_own_record_before_a_step_runs(here: Studies) ->
     here.start(north)
     count = len(modes(home))
     assert "Audit mode was not enabled" in north.says("observe", "start", "other", status=2)
-    home.observed.write_text(json.dumps(["*/**"]))
+    home.audit_mode_file.write_text(json.dumps(["*/**"]))
     assert north.bridge.get_governed_assets().observed == [secret]
     assert north.step("secret_patients").outcome == "ungoverned"
     with pytest.raises(NodeError, match="is unavailable"):
@@ -107,10 +107,10 @@ def test_a_stopped_node_signs_through_the_command(here: Studies) -> None:
     assert said(home, "audit_mode") == [{"others": 0, "more": 0, "earlier": 1}]
     north.stop()
 
-    home.observed.write_text(json.dumps([f"{NORTH}/by_hand"]))
+    home.audit_mode_file.write_text(json.dumps([f"{NORTH}/by_hand"]))
     assert not runs_without_node(north, "by_hand")
     many = [f"{NORTH}/table_{number}" for number in range(2_000)]
-    home.observed.write_text(json.dumps([*many, f"{NORTH}/a b\n\u202e"]))
+    home.audit_mode_file.write_text(json.dumps([*many, f"{NORTH}/a b\n\u202e"]))
     wish = north.comity("observe", "start", "a")["patterns"]
     assert modes(home) == [OFF, AuditModeScope(tuple(wish))]
     assert runs_without_node(north, "a")
@@ -137,7 +137,7 @@ def test_a_store_without_decisions_is_known_as_upgraded(here: Studies) -> None:
     sql(home.store, "DELETE FROM records WHERE kind = 'observation'")
     make_older(home.store, 5)
     home.governed.write_text(json.dumps({"member": NORTH, "patterns": ["*/**"]}))
-    home.observed.write_text(json.dumps([f"{NORTH}/a"]))
+    home.audit_mode_file.write_text(json.dumps([f"{NORTH}/a"]))
     assert runs_without_node(north, "a")
     north.comity("observe", "start", "b")
     assert [each["cause"] for each in said(home, "log_begins")] == ["upgrade"]

@@ -228,7 +228,7 @@ def test_an_output_is_not_made_whose_parent_another_coalition_refuses(here: Stud
 def test_internal_outputs_go_on_while_the_partner_is_down(
     here: Studies, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(joint_decision, "PATIENCE_S", 1)
+    monkeypatch.setattr(joint_decision, "QUORUM_GRACE_S", 1)
     north, institute = clinic_and_institute(here)
     institute.stop()
     assert north.step(BOTH, together=True, wait_s=0.0).outcome in ("defer", "held")

@@ -113,7 +113,7 @@ def test_the_first_coalition_can_be_out_and_without_its_note_all_steps_wait(here
     assert north.step("free").outcome == "ungoverned"
     assert "first, which governs" in refusal(north, "one")
     north.stop()
-    NodeDirectory(north.home).reach.write_text("{")
+    NodeDirectory(north.home).governed_assets_file.write_text("{")
     here.start(north)
     assert "may govern" in refusal(north, "two")
 
@@ -128,7 +128,11 @@ def test_a_coalition_that_fails_is_closed(
 
     def maintain(core: CoalitionCore) -> None:
         # A call of one coalition can meet the store of another.
-        if core.identity.member == NORTH and not core.coalitions.out and (core.name == "home") == is_store:
+        if (
+            core.identity.member == NORTH
+            and not core.coalitions.unavailable
+            and (core.name == "home") == is_store
+        ):
             raise StoreError(f"store {store}: disk I/O error") if is_store else KeyError("a defect")
 
     def is_out() -> bool:

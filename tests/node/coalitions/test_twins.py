@@ -25,7 +25,7 @@ from comity.node.data_subjects.subject_client import upload_subject_index
 from comity.node.data_subjects.subject_index import SubjectSet
 from comity.node.intents.deciding import intent_submission
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.protocol.bodies.control_changes import CONTROLS
+from comity.protocol.bodies.control_changes import CONTROL_CLAIMS_BY_SUBJECT
 from comity.protocol.serialization.body_decoding import decode_body
 from organizations import DIGEST
 from studies import APPROVED, DEFERRED, Member, Studies, clinic_and_institute, eventually, on, studies
@@ -66,7 +66,7 @@ def said(member: Member, kind: str) -> list[list[Any]]:
         [
             (each.header.outcome, msgspec.structs.asdict(decode_body(each)))
             for each in member.records(name, kind)
-            if CONTROLS.keys().isdisjoint(each.header.subject)
+            if CONTROL_CLAIMS_BY_SUBJECT.keys().isdisjoint(each.header.subject)
         ]
         for name in BOTH
     )
@@ -124,7 +124,7 @@ def test_a_step_is_neither_filed_nor_discarded_in_one_coalition_alone(
     north.stop()
     with closing(sqlite3.connect(NodeDirectory(north.home).store)) as store, store:
         store.execute("DELETE FROM records WHERE kind = 'start'")
-    monkeypatch.setattr("comity.node.maintenance.coalition_store_repair.NEWEST_MAX", 0)
+    monkeypatch.setattr("comity.node.maintenance.coalition_store_repair.RECENT_STEPS_MAX", 0)
     here.start(north)
     with pytest.raises(NodeError, match="no start record"):
         north.bridge.record_discard(DiscardRequest(intent, begun, "released", DIGEST, 1, "text/csv", []))

@@ -13,7 +13,7 @@ from comity.node.clock import DAY_S, SystemClock
 from comity.node.data_subjects.subject_client import fetch_permit_values, upload_subject_index
 from comity.node.data_subjects.subject_index import SubjectSet
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
+from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
 from comity.protocol.serialization.identifiers import sha256
 from command_line import comity
 from houses import EarlierClock
@@ -184,7 +184,7 @@ def test_no_rollback_leads_to_an_old_version_and_a_mistake_can_be_undone(here: S
     wrong = record(north, "summary", "released")
     north.comity("verification", "publish", wrong, "--failed")
     eventually(lambda: north.reader().list_version_reports(wrong)["state"] == "quarantined")
-    record(north, "appended", "released", media_type=f"text/csv{OLDER_ROWS}")
+    record(north, "appended", "released", media_type=f"text/csv{OLDER_ROWS_SUFFIX}")
     eventually(lambda: why_not(north, "appended") == ["out_of_date"])
 
 

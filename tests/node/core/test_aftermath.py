@@ -90,15 +90,15 @@ async def test_numbers_go_on_after_a_rollback(autojump_clock, world, nodes, nort
     await say(north, second)
     await until(lambda: head(north, A) == first)
     third = await make(north, world, "plain/a", run="3")
-    record: Any = north.core.holdings.get(third)
+    record: Any = north.core.record_set.get(third)
     assert (record.body.generation, record.body.previous) == (3, first)
     assert head(north, A) == third
     # And once more: behind the third lies the first, for the second was taken back.
     await say(north, third)
     await until(lambda: head(north, A) == first)
-    fourth: Any = north.core.holdings.get(await make(north, world, "plain/a", run="4"))
+    fourth: Any = north.core.record_set.get(await make(north, world, "plain/a", run="4"))
     assert (fourth.body.generation, fourth.body.previous) == (4, first)
-    assert all(not node.core.holdings.state.list_by_kind("misbehaviour") for node in nodes.values())
+    assert all(not node.core.record_set.state.list_by_kind("misbehaviour") for node in nodes.values())
 
 
 @pytest.mark.quick
@@ -153,7 +153,7 @@ async def test_what_cannot_be_put_back_is_in_quarantine(autojump_clock, why, wor
     answer = await asked(nodes[INSTITUTE], world, "plain/b", A)
     assert answer.outcome == "refuse"
     assert {"actuation_quarantined", "verification_failed"} <= {cause.code for cause in answer.causes}
-    anew: Any = north.core.holdings.get(await make(north, world, "plain/a", run="9"))
+    anew: Any = north.core.record_set.get(await make(north, world, "plain/a", run="9"))
     assert anew.body.previous == last
 
 
@@ -177,7 +177,7 @@ async def test_who_has_no_say_moves_nobody(autojump_clock, world, nodes):
     await south.service.fetch_head(A, "")
     said = await say(south, second)
     assert not said.counts
-    await until(lambda: bytes.fromhex(said.verification) in north.core.holdings.state)
+    await until(lambda: bytes.fromhex(said.verification) in north.core.record_set.state)
     assert head(north, A) == second != first
     assert marks(nodes[INSTITUTE], b) == []
     rows = list_version_reports(north.core, second)["said"]
@@ -242,15 +242,15 @@ async def test_what_came_while_its_writer_was_down_is_taken_back_after_its_retur
     await institute.stop()
     said = await say(north, again)
     reborn = institute.reborn()
-    reborn.core.admit_records([north.core.holdings.get(bytes.fromhex(said.verification)).record])
+    reborn.core.admit_records([north.core.record_set.get(bytes.fromhex(said.verification)).record])
     # Ended between the record and what follows of it: who comes next looks at all that was said before.
     third = reborn.reborn()
     third.core.drain_outbox()
     assert head(third, B) == b
-    before = len(third.core.holdings.state.list_by_kind("actuation"))
+    before = len(third.core.record_set.state.list_by_kind("actuation"))
     fourth = third.reborn()
     fourth.core.drain_outbox()
-    assert len(fourth.core.holdings.state.list_by_kind("actuation")) == before, "it is said once"
+    assert len(fourth.core.record_set.state.list_by_kind("actuation")) == before, "it is said once"
 
 
 async def test_a_version_that_comes_after_the_word_against_its_input_is_marked(autojump_clock, world, nodes):
@@ -264,14 +264,14 @@ async def test_a_version_that_comes_after_the_word_against_its_input_is_marked(a
     await say(north, a)
     await until(lambda: state(institute, a) == "rolled_back")
     # North owns a part of b and had never seen it.
-    north_marks = north.core.holdings.state.list_by_kind("observation")
+    north_marks = north.core.record_set.state.list_by_kind("observation")
     await north.service.fetch_head(B, "")
     await until(lambda: marks(north, b))
-    assert len(north.core.holdings.state.list_by_kind("observation")) >= len(north_marks)
+    assert len(north.core.record_set.state.list_by_kind("observation")) >= len(north_marks)
 
 
 async def test_many_descendants_are_marked_in_turns(autojump_clock, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(versions_to_recheck, "LOOKS_PER_TURN_MAX", 2)
+    monkeypatch.setattr(versions_to_recheck, "RECHECK_BATCH_MAX", 2)
     world = World(FOUR)
     async with running(world) as nodes:
         north = nodes[NORTH]
@@ -293,7 +293,7 @@ async def test_only_what_was_promoted_is_verified(autojump_clock, world, north):
         with pytest.raises(RequestRefusedError) as caught:
             await say(north, version)
         assert caught.value.code == code
-    taken: Any = next(r for r in north.core.holdings.state.list_by_kind("actuation"))
+    taken: Any = next(r for r in north.core.record_set.state.list_by_kind("actuation"))
     with pytest.raises(RequestRefusedError) as caught:
         await say(north, taken.id)
     assert caught.value.code == "not_promoted"
@@ -301,7 +301,7 @@ async def test_only_what_was_promoted_is_verified(autojump_clock, world, north):
 
 def marks_by(node: RunningNode, version: bytes) -> list[str]:
     """Who has marked a version, as one node holds it."""
-    said = node.core.holdings.state.list_by_kind("observation")
+    said = node.core.record_set.state.list_by_kind("observation")
     return sorted(r.member for r in said if version in r.header.subject and r.body.claim == "ancestor_failed")
 
 
@@ -339,7 +339,7 @@ async def test_nobody_rolls_back_what_another_made(autojump_clock, world, nodes)
     again = await make(institute, world, "plain/b", A, run="2")
     await north.service.fetch_head(B, "")
     await institute.stop()
-    made: Any = north.core.holdings.get(again)
+    made: Any = north.core.record_set.get(again)
     body = msgspec.structs.replace(made.body, salt=NO_SALT)
     said = world[NORTH].node.write(
         "actuation",
@@ -380,13 +380,13 @@ async def test_an_owner_marks_what_it_meets_late(autojump_clock, world, nodes):
     await make(north, world, "plain/a")
     a = await make(north, world, "plain/a", run="2")
     b = await make(institute, world, "plain/b", A)
-    carried = collect_verification_records(institute.core.holdings, b)
+    carried = collect_verification_records(institute.core.record_set, b)
     await institute.stop()
     await say(north, a)
     await until(lambda: spoken_of(north, a))
     # All that follows of what was said so far is said.
     await let_pass(3)
-    assert not north.core.unsettled
+    assert not north.core.versions_to_recheck
     assert marks_by(north, b) == []
     await north.service.call(lambda: north.core.admit_records(carried))
     await until(lambda: marks_by(north, b) == [NORTH])
@@ -396,7 +396,7 @@ async def test_a_mark_stays_while_nobody_knows_what_became_of_an_input(autojump_
     north, institute = nodes[NORTH], nodes[INSTITUTE]
     a = await make(north, world, "plain/a")
     b = await make(institute, world, "plain/b", A)
-    held = institute.core.holdings
+    held = institute.core.record_set
     made: Any = held.get(b)
     author = world[INSTITUTE].node
     body = Observation(salt=NO_SALT, claim="ancestor_failed", parameters={"input": a.hex()[:16]})
@@ -412,7 +412,7 @@ async def test_a_mark_stays_while_nobody_knows_what_became_of_an_input(autojump_
 
 @pytest.mark.quick
 def test_what_is_left_to_look_at_wakes_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(versions_to_recheck, "LOOKS_PER_TURN_MAX", 1)
+    monkeypatch.setattr(versions_to_recheck, "RECHECK_BATCH_MAX", 1)
     world = World(FOUR)
     south = world[SOUTH]
     core = still(world, NORTH)

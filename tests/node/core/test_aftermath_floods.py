@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.state_machines.invalidation import MARKS_MAX, get_version_findings
+from comity.attestation.state_machines.invalidation import TAINT_RECORDS_MAX, get_version_findings
 from comity.node.core import versions_to_recheck
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.execution import Content, MaterializationRecord, Metering, Observation
@@ -65,14 +65,14 @@ def used(world: World, count: int) -> tuple[CoalitionCore, SignedRecord, list[Si
 def settle(core: CoalitionCore) -> int:
     """Say all that follows. Returns in how many turns."""
     turns = 0
-    while core.unsettled:
+    while core.versions_to_recheck:
         core.drain_outbox()
         turns += 1
     return turns
 
 
 def said_by(core: CoalitionCore, member: str) -> int:
-    held = core.holdings.state
+    held = core.record_set.state
     return sum(r.member == member for kind in ("observation", "revocation") for r in held.list_by_kind(kind))
 
 
@@ -80,7 +80,7 @@ def test_who_goes_on_finding_an_input_wrong_and_sound_has_nobody_write_without_e
     world = World(FOUR)
     core, source, made = used(world, 2)
     south, core.clock = world[SOUTH], Passing()
-    for turn in range(MARKS_MAX + 4):
+    for turn in range(TAINT_RECORDS_MAX + 4):
         body = Observation(salt=NO_SALT, claim="check", weight=turn)
         found = south.node.create_record("observation", body, START, subject=(source.id,), outcome="failed")
         core.admit_records([found])
@@ -89,13 +89,13 @@ def test_who_goes_on_finding_an_input_wrong_and_sound_has_nobody_write_without_e
         core.admit_records([south.owner.create_record("revocation", back, START, subject=(found.id,))])
         settle(core)
     # Each mark but the last was taken back.
-    assert said_by(core, NORTH) == len(made) * (2 * MARKS_MAX - 1)
+    assert said_by(core, NORTH) == len(made) * (2 * TAINT_RECORDS_MAX - 1)
 
 
 def test_who_has_no_say_over_a_version_has_nobody_look_at_all_that_was_made_from_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(versions_to_recheck, "LOOKS_PER_TURN_MAX", 2)
+    monkeypatch.setattr(versions_to_recheck, "RECHECK_BATCH_MAX", 2)
     world = World(FOUR)
     core, source, made = used(world, 9)
     core.admit_records([world[BOARD].observe(source.id, "failed")])
@@ -122,8 +122,8 @@ def test_a_version_whose_header_is_full_is_barred_and_ends_no_node() -> None:
     assert not core.admit_records([north.intent("plain/a"), full]).rejected
     core.admit_records([world[SOUTH].verified(full.id, "row_count_wrong", outcome="failed")])
     settle(core)
-    verified = core.holdings.get(full.id)
+    verified = core.record_set.get(full.id)
     assert verified is not None
-    found = get_version_findings(core.holdings, verified, core.clock.now())
+    found = get_version_findings(core.record_set, verified, core.clock.now())
     assert found is not None
     assert found.codes == {"verification_failed"}

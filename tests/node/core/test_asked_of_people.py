@@ -69,10 +69,10 @@ async def test_an_approval_under_a_partners_credential_reaches_whoever_asks(
         shown = page_views.build_intent_view(south.core, intent, PUBLIC)
         assert [row["member"] for row in shown["entitlements"] if row["may"]] == [SOUTH, NORTH]
         holder = SigningIdentity(NORTH, key(OFFICER), sha256(b"salt"), other.id, world[SOUTH].coalition)
-        record = sign_approval(holder, south.core.holdings.get(intent).record, hours=1)
+        record = sign_approval(holder, south.core.record_set.get(intent).record, hours=1)
         said = await south.service.call(lambda: submit_record(south.core, record.to_bytes()))
         assert said["told"] == [INSTITUTE]
-        await until(lambda: nodes[INSTITUTE].core.holdings.get(record.id))
+        await until(lambda: nodes[INSTITUTE].core.record_set.get(record.id))
 
 
 async def test_who_voted_reads_that_a_partner_was_refused(autojump_clock: trio.testing.MockClock) -> None:
@@ -107,7 +107,7 @@ async def test_nobody_is_asked_to_approve_without_an_owner_that_has_left(
         tracked = institute.core.requester.get_tracked_intent(bytes.fromhex(asked.intent))
         assert tracked is not None
         tracked.needs = (Need(code="membership", parameters={"member": NORTH}),)
-        tracked.ask_next = institute.core.clock.get_precise_time() + 60
+        tracked.next_request_at = institute.core.clock.get_precise_time() + 60
         assert [row["goes_on_by_itself"] for row in list_waiting(institute.core)] == [False]
 
 
@@ -132,7 +132,7 @@ async def test_credentials_that_others_issue_for_a_key_hide_none_of_its_organiza
 async def test_what_waits_for_people_is_hidden_by_nothing_newer(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comity.node.core.pending_approvals.OF_MEMBER_MAX", 2)
+    monkeypatch.setattr("comity.node.core.pending_approvals.INTENTS_PER_MEMBER_MAX", 2)
     world = World()
     async with running(world) as nodes:
         south = nodes[SOUTH]
@@ -185,7 +185,7 @@ async def test_why_finds_what_was_asked_for_before_much_else(autojump_clock: tri
 
 
 def told(node: RunningNode, teller: IntentChangeDetector) -> list[str]:
-    found = teller.detect_changes(capture_snapshot(node.core, teller.reported_intents, teller.wrong))
+    found = teller.detect_changes(capture_snapshot(node.core, teller.reported_intents, teller.known_invalid))
     return [each.event for each in found]
 
 
@@ -204,7 +204,7 @@ async def test_whose_people_approved_hears_what_came_of_it(
         assert told(south, teller) == ["waits"]
         monkeypatch.setattr("comity.node.signing.approvals_and_tickets.now", south.core.clock.now)
         holder = SigningIdentity(SOUTH, key(OFFICER), sha256(b"salt"), own.id, world[SOUTH].coalition)
-        record = sign_approval(holder, south.core.holdings.get(intent).record, hours=1)
+        record = sign_approval(holder, south.core.record_set.get(intent).record, hours=1)
         await south.service.call(lambda: submit_record(south.core, record.to_bytes()))
         assert waits(south) == set()
         assert told(south, teller) == []
@@ -214,7 +214,7 @@ async def test_whose_people_approved_hears_what_came_of_it(
         assert list_recent_decisions(nodes[NORTH].core) == []
         # It stands under *Your key* also after the node itself has said much.
         body = Observation(salt=NO_SALT, claim="ancestor_failed")
-        author, at = south.core.identity.author, south.core.clock.now() + 1
+        author, at = south.core.identity.signing_identity, south.core.clock.now() + 1
         many = [
             author.create_record("observation", body, at + i, subject=(intent,), outcome="disputed")
             for i in range(1_001)

@@ -12,7 +12,7 @@ from msgspec.structs import replace as replace_member
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import add_signature
 from comity.attestation.state_machines.next_epoch import BALLOT_S, DRAFT_BYTES_PER_MEMBER_MAX
-from comity.attestation.state_machines.record_set import EPOCHS_COMING_MAX
+from comity.attestation.state_machines.record_set import FUTURE_EPOCHS_MAX
 from comity.node.core.batches import RequestWithRecords
 from comity.node.core.core import CoalitionCore
 from comity.node.core.feed_cursors import (
@@ -22,7 +22,7 @@ from comity.node.core.feed_cursors import (
     finish_pull_round,
 )
 from comity.node.core.identity import NodeIdentity
-from comity.node.core.next_epoch import SILENCE_S
+from comity.node.core.next_epoch import SILENCE_TIMEOUT_S
 from comity.node.core.outgoing import OutgoingRecords
 from comity.node.core.peer_requests import handle_peer_request
 from comity.node.intents.submitted_records import submit_record
@@ -102,12 +102,12 @@ class Town:
 
     def offer(self, name: str, draft: SignedRecord, seconds: int, step: int = 5) -> None:
         """A member offers a draft, and some seconds pass."""
-        self.cores[name].choosing.add_draft(draft, offer=True)
+        self.cores[name].epoch_chooser.add_draft(draft, broadcast=True)
         self.carry()
         self.pass_time(seconds, step)
 
     def numbers(self) -> dict[str, int]:
-        return {name: core.holdings.epoch.number for name, core in self.cores.items()}
+        return {name: core.record_set.epoch.number for name, core in self.cores.items()}
 
 
 def signed_by(town: Town, *signers: str, **changes: Any) -> SignedRecord:
@@ -127,17 +127,17 @@ def test_a_quorum_changes_the_rules_while_one_member_is_down() -> None:
     town.down = set()
     town.pull(BOARD, SOUTH)
     assert town.numbers()[BOARD] == 1
-    assert len(town.cores[BOARD].holdings.epoch.commits) == 3
+    assert len(town.cores[BOARD].record_set.epoch.commits) == 3
 
 
 def test_a_node_takes_a_chosen_epoch_from_a_coalition_file() -> None:
     """The commits are submitted before the epoch. Both may come again, and other commits for the same epoch."""
     town = Town(down={BOARD})
     town.offer(NORTH, signed_by(town, NORTH, SOUTH, INSTITUTE), 20)
-    chosen, core = town.cores[NORTH].holdings.epoch, town.cores[BOARD]
+    chosen, core = town.cores[NORTH].record_set.epoch, town.cores[BOARD]
     said = [submit_record(core, r.to_bytes()) for r in (*chosen.commits, chosen.verified.record)]
     assert [each["new"] for each in said] == [True] * 4
-    assert core.holdings.epoch.number == 1
+    assert core.record_set.epoch.number == 1
     late = lies(town, SOUTH, "commit", chosen.id, [99])
     again = (*chosen.commits, *late, chosen.verified.record)
     assert not any(submit_record(core, record.to_bytes())["new"] for record in again)
@@ -163,13 +163,13 @@ def test_a_member_that_is_admitted_again_votes_when_it_has_read_what_it_missed()
     town.offer(NORTH, dismissed, 20)
     for name in others:
         town.pull(BOARD, name, only_epochs=True)
-    assert BOARD not in board.holdings.epoch.members
+    assert BOARD not in board.record_set.epoch.members
     assert board.voter.is_ready_to_vote(START + 60), "it waits for nothing"
     town.offer(NORTH, signed_by(town, *others, BOARD, after=dismissed), 20)
     # The others notice a little later that it is a member again.
     for name in others:
         town.pull(BOARD, name, only_epochs=True)
-    assert board.holdings.epoch.number == 2
+    assert board.record_set.epoch.number == 2
     assert not board.voter.is_ready_to_vote(START + 60)
     town.pull(BOARD, NORTH)
     assert not board.voter.is_ready_to_vote(START + 60)
@@ -187,14 +187,14 @@ def test_a_newcomer_is_known_to_all_although_its_proposer_was_down_during_the_ba
         members=tuple(Member(name, (key(name).public_key,), (name,)) for name in names),
         ballot_keys=tuple(key(f"{name}/node/n1").public_key for name in names),
     )
-    town.cores[NORTH].choosing.add_draft(draft, [east.certificate])
+    town.cores[NORTH].epoch_chooser.add_draft(draft, [east.certificate])
     town.down = {NORTH}
     town.offer(SOUTH, draft, 30)
     assert town.numbers() == {NORTH: 0, SOUTH: 1, INSTITUTE: 1, BOARD: 1}
     town.down = set()
     town.pull(NORTH, SOUTH)
     town.carry()
-    assert all(core.holdings.peek(east.certificate.id) is not None for core in town.cores.values())
+    assert all(core.record_set.peek(east.certificate.id) is not None for core in town.cores.values())
 
 
 def test_a_node_that_was_upgraded_late_takes_the_epochs_that_its_earlier_release_refused() -> None:
@@ -210,7 +210,7 @@ def test_a_node_that_was_upgraded_late_takes_the_epochs_that_its_earlier_release
 
 
 def test_a_member_whose_clock_was_behind_takes_all_epochs_when_it_is_right() -> None:
-    town, others, count = Town(), (NORTH, SOUTH, INSTITUTE), EPOCHS_COMING_MAX + 4
+    town, others, count = Town(), (NORTH, SOUTH, INSTITUTE), FUTURE_EPOCHS_MAX + 4
     later, epoch = START + 1_000, None
     town.clock.set_now(later)
     for number in range(count):
@@ -230,7 +230,7 @@ def test_a_dismissed_member_that_slept_through_many_epochs_reads_them_in_several
     north, epoch = town.cores[NORTH], None
     for number in range(count):
         epoch = signed_by(town, *others, without=(BOARD,), after=epoch)
-        north.holdings.adopt_epoch(epoch, commits=commits(town.world, epoch, others, ballot=number))
+        north.record_set.adopt_epoch(epoch, commits=commits(town.world, epoch, others, ballot=number))
     town.pull(BOARD, NORTH, only_epochs=True)
     assert town.numbers()[BOARD] == count
     page = handle_peer_request(north, encode_frame(FeedFrame()), only_epochs=True)
@@ -260,7 +260,7 @@ def test_thousands_of_commits_hide_none_from_a_node_that_starts() -> None:
     draft = signed_by(town, NORTH, SOUTH, INSTITUTE)
     town.offer(NORTH, draft, 20)
     town.stores[NORTH].put(lies(town, BOARD, "commit", draft.id, range(2_500)))
-    assert town.core(NORTH).holdings.epoch.number == 1
+    assert town.core(NORTH).record_set.epoch.number == 1
 
 
 @pytest.mark.slow
@@ -277,8 +277,8 @@ def test_far_ballots_and_many_drafts_of_a_liar_stop_nobody() -> None:
             for member in town.world[NORTH].holdings.epoch.body.members
         )
         own = signed_by(town, BOARD, members=members, coalition_name=f"draft {number}")
-        town.cores[NORTH].choosing.receive_peer_draft(own)
-    assert town.cores[NORTH].choosing.drafts
+        town.cores[NORTH].epoch_chooser.receive_peer_draft(own)
+    assert town.cores[NORTH].epoch_chooser.drafts
     for name in (NORTH, SOUTH, INSTITUTE):
         town.cores[name].admit_records(said, source=BOARD)
     page = handle_peer_request(town.cores[NORTH], build_feed_request(town.cores[SOUTH], NORTH))
@@ -304,14 +304,14 @@ def test_a_member_that_was_away_for_hours_completes_the_ballot_as_soon_as_it_is_
 
 def said_of_itself(town: Town, name: str) -> str:
     """The problem that `comity node status` and the doctor of a member name."""
-    return find_member_problem(town.cores[name], name, {}, connected=True).sentence
+    return find_member_problem(town.cores[name], name, {}, connected=True).message
 
 
 def with_clocks_ahead(fast: tuple[str, ...], ahead: int) -> Town:
     """Some members have taken part in a ballot while their clocks were ahead. Then the clocks were set right."""
     town = Town(down={*FOUR} - {*fast})
     for name in fast:
-        town.cores[name].choosing.add_draft(signed_by(town, NORTH, SOUTH, INSTITUTE))
+        town.cores[name].epoch_chooser.add_draft(signed_by(town, NORTH, SOUTH, INSTITUTE))
     town.clock.set_now(START + ahead)
     town.pass_time(4 * BALLOT_S)
     town.clock.set_now(START)
@@ -335,7 +335,7 @@ def test_a_member_whose_clock_was_ahead_says_until_when_others_cannot_wait_for_i
     town.down = {BOARD}
     town.pass_time(60)
     assert set(town.numbers().values()) == {0}
-    until = town.cores[SOUTH].choosing.get_ballot_resume_time()
+    until = town.cores[SOUTH].epoch_chooser.get_ballot_resume_time()
     assert until is not None
     assert said_of_itself(town, SOUTH).endswith(
         f"cannot take part in ballots on the next configuration version (epoch) until {format_utc_timestamp(until)}"
@@ -356,12 +356,12 @@ def test_a_restored_node_speaks_when_it_has_read_all_others_or_one_is_silent_for
     town = Town(down={BOARD})
     town.stores[SOUTH].mark_as_copy(START)
     town.cores[SOUTH] = town.core(SOUTH)
-    town.cores[NORTH].choosing.add_draft(signed_by(town, NORTH, SOUTH, INSTITUTE), offer=True)
+    town.cores[NORTH].epoch_chooser.add_draft(signed_by(town, NORTH, SOUTH, INSTITUTE), broadcast=True)
     for source in (NORTH, INSTITUTE):
         town.pull(SOUTH, source)
     town.carry()
     town.pass_time(60)
     assert not town.stores[SOUTH].find_by_kind("prepare", member=SOUTH)
-    town.clock.set_now(START + SILENCE_S)
+    town.clock.set_now(START + SILENCE_TIMEOUT_S)
     town.pass_time(3 * 64 * len(FOUR) * BALLOT_S, step=BALLOT_S)
     assert town.numbers() == {NORTH: 1, SOUTH: 1, INSTITUTE: 1, BOARD: 0}

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio.testing
 
-from comity.attestation.state_machines.record_set import EPOCHS_COMING_MAX
+from comity.attestation.state_machines.record_set import FUTURE_EPOCHS_MAX
 from comity.attestation.state_machines.requester import IntentFiled, SendVoteRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import NodeIdentity
@@ -25,7 +25,7 @@ from comity.protocol.exchange.frames import (
     decode_response,
     encode_frame,
 )
-from comity.protocol.limits import ASK_AHEAD_S, START_MARGIN_S
+from comity.protocol.limits import START_MARGIN_S, VOTE_REQUEST_AHEAD_S
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
@@ -75,16 +75,16 @@ def test_epoch_that_begins_later_is_stored_and_waited_for(store: Store) -> None:
     core.drain_outbox()
     assert core.accept_epoch(coming)
     assert not core.accept_epoch(coming)
-    assert core.holdings.epoch.number == 0
+    assert core.record_set.epoch.number == 0
     assert [r.id for r in store.find_by_kind("epoch")] == [coming.id]
-    assert wakes(core) == [BEGINS - ASK_AHEAD_S]
-    clock.set_now(BEGINS - ASK_AHEAD_S - 1)
+    assert wakes(core) == [BEGINS - VOTE_REQUEST_AHEAD_S]
+    clock.set_now(BEGINS - VOTE_REQUEST_AHEAD_S - 1)
     core.process_timers()
-    assert core.holdings.epoch.number == 0
-    clock.set_now(BEGINS - ASK_AHEAD_S)
+    assert core.record_set.epoch.number == 0
+    clock.set_now(BEGINS - VOTE_REQUEST_AHEAD_S)
     core.drain_outbox()
     core.process_timers()
-    assert core.holdings.epoch.id == coming.id
+    assert core.record_set.epoch.id == coming.id
     assert any(isinstance(item, GovernanceChanged) for item in core.drain_outbox())
 
 
@@ -93,27 +93,27 @@ def test_epoch_is_still_waited_for_after_a_restart(store: Store) -> None:
     core_of(world, NORTH, store, ManualClock(START)).accept_epoch(successor(world, BEGINS))
     clock = ManualClock(START + 10)
     again = core_of(world, NORTH, store, clock, (world.genesis, *store.find_by_kind("epoch")))
-    assert again.holdings.epoch.number == 0
-    assert wakes(again) == [BEGINS - ASK_AHEAD_S]
+    assert again.record_set.epoch.number == 0
+    assert wakes(again) == [BEGINS - VOTE_REQUEST_AHEAD_S]
     clock.set_now(BEGINS)
     again.process_timers()
-    assert again.holdings.epoch.number == 1
+    assert again.record_set.epoch.number == 1
     late = core_of(world, NORTH, store, ManualClock(BEGINS), (world.genesis, *store.find_by_kind("epoch")))
-    assert late.holdings.epoch.number == 1
+    assert late.record_set.epoch.number == 1
 
 
 def test_more_epochs_than_may_wait_are_taken_when_the_first_have_begun() -> None:
     world, clock = World(), ManualClock(START)
     core, last = core_of(world, NORTH, MemoryStore(), clock), world.genesis
-    for number in range(EPOCHS_COMING_MAX + 1):
+    for number in range(FUTURE_EPOCHS_MAX + 1):
         last = successor(world, BEGINS + number, after=last)
         core.receive_epoch_or_draft(last)
         core.drain_outbox()
-    assert core.holdings.newest_epoch.number == EPOCHS_COMING_MAX
+    assert core.record_set.newest_epoch.number == FUTURE_EPOCHS_MAX
     clock.set_now(BEGINS)
     core.process_timers()
     core.drain_outbox()
-    assert core.holdings.newest_epoch.id == last.id
+    assert core.record_set.newest_epoch.id == last.id
 
 
 def test_epoch_that_waits_travels_on(store: Store) -> None:
@@ -140,12 +140,12 @@ async def test_nodes_begin_an_epoch_by_themselves_when_it_is_time(
         await until(lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values()))
         north = nodes[NORTH]
         await north.service.call(lambda: north.core.accept_epoch(coming))
-        every = [node.core.holdings for node in nodes.values()]
+        every = [node.core.record_set for node in nodes.values()]
         await until(lambda: all(held.has_epoch(coming.id) for held in every))
-        assert trio.current_time() < BEGINS - START - ASK_AHEAD_S
+        assert trio.current_time() < BEGINS - START - VOTE_REQUEST_AHEAD_S
         assert {held.epoch.number for held in every} == {0}
         await until(lambda: all(held.epoch.number == 1 for held in every))
-        assert trio.current_time() >= BEGINS - START - ASK_AHEAD_S
+        assert trio.current_time() >= BEGINS - START - VOTE_REQUEST_AHEAD_S
         assert trio.current_time() < BEGINS - START
 
 
@@ -161,7 +161,7 @@ def twins(world: World) -> tuple[SignedRecord, SignedRecord]:
 
 
 def rivals(core: CoalitionCore, version: SignedRecord) -> list[bytes]:
-    return [rival.id for rival in core.holdings.find_conflicting_versions(core.holdings.get(version.id))]
+    return [rival.id for rival in core.record_set.find_conflicting_versions(core.record_set.get(version.id))]
 
 
 def lineage(world: World) -> list[SignedRecord]:
@@ -200,7 +200,7 @@ def test_rival_that_came_with_an_ask_is_found_after_a_restart(store: Store) -> N
 def test_slots_that_were_forgotten_are_asked_for_again(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     from comity.attestation.state_machines import record_set as module
 
-    monkeypatch.setattr(module, "SLOTS_HELD_MAX", 1)
+    monkeypatch.setattr(module, "CACHED_SLOTS_MAX", 1)
     world = World()
     one, two = twins(world)
     institute = world[INSTITUTE]
@@ -208,7 +208,7 @@ def test_slots_that_were_forgotten_are_asked_for_again(store: Store, monkeypatch
     core = core_of(world, NORTH, store, ManualClock(START))
     core.admit_records(lineage(world))
     assert rivals(core, one) == [two.id]
-    assert len(core.holdings._slots) == 1
+    assert len(core.record_set._slots) == 1
 
 
 def test_of_many_rivals_the_first_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -255,11 +255,11 @@ def test_the_first_run_under_a_ticket_is_known_after_a_restart(store: Store, by:
     again = core_of(world, name, store, ManualClock(START + 60, started=START))
     second = institute.intent("plain/y", who="operator/a", run="run-2", under=ticket)
     again.admit_records([institute.credentials["operator/a"][1], ticket, second])
-    held = [again.holdings.get(record.id) for record in (second, ticket)]
+    held = [again.record_set.get(record.id) for record in (second, ticket)]
     assert held[0] is not None
     assert held[1] is not None
-    assert [r.id for r in again.holdings.find_ticket_reuses(held[0], [held[1]])] == [intent.id]
-    assert again.holdings.launches.find_first_run(INSTITUTE, ticket.id) == "run-1"
+    assert [r.id for r in again.record_set.find_ticket_reuses(held[0], [held[1]])] == [intent.id]
+    assert again.record_set.launches.find_first_run(INSTITUTE, ticket.id) == "run-1"
 
 
 # Rounds
@@ -277,10 +277,12 @@ def test_a_round_that_was_asked_before_a_restart_is_not_asked_again(store: Store
     again.resume_intents()
     again.process_timers()
     (second,) = asks(again)
-    t = [again.holdings.get(ask.id).body.t for ask in (first, second)]
+    t = [again.record_set.get(ask.id).body.t for ask in (first, second)]
     assert t[0] < t[1]
     rounds = [
-        (r.body.intent, r.body.t) for r in again.holdings.list_by_subject(intent.id) if r.header.kind == "ask"
+        (r.body.intent, r.body.t)
+        for r in again.record_set.list_by_subject(intent.id)
+        if r.header.kind == "ask"
     ]
     assert len(rounds) == len(set(rounds)) == 2
 
@@ -304,15 +306,15 @@ def test_an_ask_for_a_round_that_the_store_knows_never_leaves(store: Store) -> N
     assert store.find_existing_ids([tracked.ask.id]) == frozenset()
     clock.advance(START_MARGIN_S + 1)
     core.process_timers()
-    assert tracked.standing == "held"
+    assert tracked.status == "held"
     clock.advance(60)
     core.process_timers()
     (anew,) = asks(core)
-    assert core.holdings.get(anew.id).body.t > START
+    assert core.record_set.get(anew.id).body.t > START
 
 
 def asks(core: CoalitionCore) -> list[SignedRecord]:
-    return [item.ask for item in core.drain_outbox() if isinstance(item, OutgoingVoteRequest)]
+    return [item.vote_request for item in core.drain_outbox() if isinstance(item, OutgoingVoteRequest)]
 
 
 def _asked_otherwise(north: Any, ask: SignedRecord) -> SignedRecord:

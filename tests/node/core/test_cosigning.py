@@ -99,7 +99,7 @@ def test_a_witness_writes_no_proof_that_readers_refuse() -> None:
     note = sign_note(str(Checkpoint(origin, 5, hash_children(b"x", bytes(32)))), origin, world[A].node.signer)
     frame = CosignFrame(AddCheckpointRequest(4, (bytes(32),), note.to_bytes()).to_bytes(), b"x")
     assert not handle_cosign_request(witness, frame, node_of(A)).line
-    assert witness.holdings.list_by_type(MisbehaviorProof) == []
+    assert witness.record_set.list_by_type(MisbehaviorProof) == []
 
 
 def test_a_key_that_was_revoked_gets_no_cosignature() -> None:
@@ -121,7 +121,7 @@ def test_the_log_of_another_coalition_is_told_to_its_node_alone() -> None:
         (),
         (),
     )
-    assert witness.holdings.list_by_type(MisbehaviorProof) == []
+    assert witness.record_set.list_by_type(MisbehaviorProof) == []
 
 
 # The node whose log it is

@@ -34,7 +34,7 @@ def check(story: Story) -> None:
     """What everybody sees of a node that died once."""
     assert story.auditor.drain_contradictions() == (), "it said two things"
     for core in story.cores.values():
-        assert core.holdings.state.list_by_kind("misbehaviour") == []
+        assert core.record_set.state.list_by_kind("misbehaviour") == []
     stored = {
         record.id: record for store in story.stores.values() for record in store.find_by_kind("actuation")
     }

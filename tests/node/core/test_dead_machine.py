@@ -32,7 +32,7 @@ DEATHS, THOROUGH_DEATHS = 4, 100
 
 @pytest.mark.slow
 def test_a_node_whose_machine_dies_loses_nothing_and_contradicts_nothing(*, thorough: bool) -> None:
-    """`dying_machine` has the checks. COMITY_SEED chooses other moments for the kills."""
+    """`machine_failure_trial` has the checks. COMITY_SEED chooses other moments for the kills."""
     if os.geteuid() != 0:
         cannot("a volume that loses unsynced writes needs root")
     if not Path("/dev/loop-control").exists():

@@ -113,7 +113,7 @@ async def test_until_then_the_certificate_is_named_and_its_node_is_not_in_reach(
 
 
 async def test_a_renewed_certificate_counts_without_a_restart(place: Path, monkeypatch) -> None:
-    monkeypatch.setattr("comity.node.telemetry.metrics_at_scrape.FRESH_S", 0)
+    monkeypatch.setattr("comity.node.telemetry.metrics_at_scrape.SCRAPE_CACHE_S", 0)
     home = found(place, (NORTH,))[NORTH]
     clock = MovedClock()
     clock.ahead = 340 * DAY_S

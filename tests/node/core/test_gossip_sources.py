@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from comity.gossip.gossip import GossipMessage
 from comity.node.core import gossip_task
-from comity.node.core.gossip_task import AGAIN_S, OTHERS_MAX, GossipTask, choose_fallback_nodes
+from comity.node.core.gossip_task import FALLBACK_NODES_MAX, RETRY_DELAY_S, GossipTask, choose_fallback_nodes
 from comity.protocol.serialization.identifiers import sha256
 
 NAMES = st.integers().map(lambda seed: [f"spiffe://m{number}.example/node/{seed}" for number in range(12)])
@@ -29,7 +29,7 @@ def test_equal_arguments_give_equal_nodes(
 ) -> None:
     names = names[:count]
     asked = choose_fallback_nodes("own", about, names, turn)
-    assert len(asked) == min(OTHERS_MAX, len(names))
+    assert len(asked) == min(FALLBACK_NODES_MAX, len(names))
     assert set(asked) <= set(names)
     random.shuffle(names)
     assert choose_fallback_nodes("own", about, frozenset(names), turn) == asked
@@ -63,7 +63,7 @@ def test_every_node_is_asked_for_its_share(names: list[str], seed: int) -> None:
             chosen = choose_fallback_nodes(own, b"%d %d" % (seed, number), names)
             asked.update(chosen)
             together[frozenset(chosen)] += 1
-    share = len(names) * 40 * OTHERS_MAX / len(names)
+    share = len(names) * 40 * FALLBACK_NODES_MAX / len(names)
     assert all(share / 2 < asked[name] < share * 2 for name in names)
     assert max(together.values()) < share / 4
 
@@ -111,8 +111,8 @@ async def test_a_node_asks_others_than_its_neighbour_and_for_each_thing_others(
     whole = [await asked_by(own, sha256(record), connected) for own in ("a", "b") for record in (b"x", b"y")]
     for asked in whole:
         (first_at, first), (second_at, second) = asked
-        assert second_at - first_at == pytest.approx(AGAIN_S)
-        assert len({*first, *second}) == 2 * OTHERS_MAX
+        assert second_at - first_at == pytest.approx(RETRY_DELAY_S)
+        assert len({*first, *second}) == 2 * FALLBACK_NODES_MAX
     assert len({tuple(asked[0][1]) for asked in whole}) == len(whole)
 
 

@@ -60,7 +60,7 @@ async def news_reach_all(world: World, nodes: dict[str, RunningNode], within_s: 
 
 
 def holds(node: RunningNode, record: bytes) -> bool:
-    return node.core.holdings.peek(record) is not None
+    return node.core.record_set.peek(record) is not None
 
 
 @pytest.mark.slow
@@ -110,7 +110,7 @@ async def test_who_lacks_nothing_asks_nobody(autojump_clock, no_pull: None) -> N
     async with four() as (world, nodes):
         said = tells(world, nodes, NORTH)
         south = nodes[SOUTH]
-        south.core.admit_records([nodes[NORTH].core.holdings.peek(said).record])
+        south.core.admit_records([nodes[NORTH].core.record_set.peek(said).record])
         notice = encode_notice(GossipNotice(south.core.coalition, (said,)))
         assert find_missing_records(south.core, NORTH, notice).records == ()
         other = encode_notice(GossipNotice(south.core.coalition, (said, sha256(b"other"))))

@@ -22,8 +22,8 @@ def test_what_is_let_go_is_found_again(monkeypatch: pytest.MonkeyPatch) -> None:
     early, late = (south.observe(permit, "passed", claim) for claim in ("early", "late"))
     others = [south.observe(sha256(b"%d" % number), "passed") for number in range(5 * HELD)]
     core.admit_records([early])
-    assert [record.id for record in core.holdings.list_permit_records(permit)] == [early.id]
+    assert [record.id for record in core.record_set.list_permit_records(permit)] == [early.id]
     core.admit_records([*others, late])
-    assert len(core.holdings._about) <= HELD
-    found = {record.id for record in core.holdings.list_permit_records(permit)}
+    assert len(core.record_set._ids_by_subject) <= HELD
+    found = {record.id for record in core.record_set.list_permit_records(permit)}
     assert found == {early.id, late.id}

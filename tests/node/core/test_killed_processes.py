@@ -1,7 +1,7 @@
 """A node's process is killed (SIGKILL) at every effect boundary of a decision, and comes back on the same home.
 
 The store is SQLite on a disk, the road is libp2p, the kill is the system's. Three other members' nodes run in this
-process; `mortal_node` runs the victim.
+process; `crashing_node` runs the victim.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from comity.attestation.state_machines.tracked_intent import TrackedIntent
 from comity.attestation.state_machines.voter import SendVote, VoteRequestArrived
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import StepRequest, StepResponse
-from comity.node.core.core import UNUSED_S, CoalitionCore
+from comity.node.core.core import EVICT_AFTER_S, CoalitionCore
 from comity.node.intents.deciding import decisions
 from comity.node.intents.deciding import intent_submission as steps
 from comity.node.store.rows import QUERY_ROWS_MAX, IntentRow
@@ -35,7 +35,7 @@ KEPT = 4
 
 @pytest.fixture(autouse=True)
 def few_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requester, "OVER_KEPT_MAX", KEPT)
+    monkeypatch.setattr(requester, "CACHED_FINISHED_INTENTS_MAX", KEPT)
 
 
 async def decide(node: RunningNode, world: World, count: int, first: int = 0) -> None:
@@ -83,7 +83,7 @@ async def test_memory_and_time_follow_what_is_under_way(autojump_clock: trio.tes
         await decide(north, world, 5 * KEPT, first=2 * KEPT)
         assert len(intents_in_memory()) == before == len(others) + KEPT + 1
         assert calls(lambda: news(north.core)) == cost
-        assert not north.service._changed, "nobody waits"
+        assert not north.service._intent_events, "nobody waits"
         assert north.core.count_intents_by_status() == {"deferred": 1, "permitted": 7 * KEPT}
         await decide(north, world, 1, first=7 * KEPT)
         assert north.core.count_intents_by_status() == {"deferred": 1, "permitted": 7 * KEPT + 1}
@@ -95,21 +95,24 @@ async def test_memory_and_time_follow_what_is_under_way(autojump_clock: trio.tes
 async def test_nothing_of_a_decision_stays_in_memory(autojump_clock: trio.testing.MockClock) -> None:
     world = World()
     async with running(world) as nodes:
-        north, holdings = nodes[NORTH], [node.core.holdings for node in nodes.values()]
+        north, holdings = nodes[NORTH], [node.core.record_set for node in nodes.values()]
         for number in range(2):
             await make(north, await submit(north, world, step(f"plain/x{number}", run=f"run-{number}")), b"x")
-            assert all(held._execution and held._about for held in holdings)
-            await until(lambda: not any(held._execution or held._about for held in holdings), 3 * UNUSED_S)
+            assert all(held._execution and held._ids_by_subject for held in holdings)
+            await until(
+                lambda: not any(held._execution or held._ids_by_subject for held in holdings),
+                3 * EVICT_AFTER_S,
+            )
         assert all(len(node.core.voter._votes) == 1 for node in nodes.values())
         assert not any(held._slots for held in holdings)
-        assert not north.service._wakes
+        assert not north.service._wake_times
 
 
 async def test_an_old_intent_is_answered_as_a_new_one(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whatever became of it, and whether it is no more in memory or of a process before this one."""
-    monkeypatch.setattr(requester, "ASKS_PER_INTENT_MAX", 2)
+    monkeypatch.setattr(requester, "VOTE_REQUESTS_PER_INTENT_MAX", 2)
     world = World()
     async with running(world) as nodes, trio.open_nursery() as nursery:
         north = nodes[NORTH]
@@ -123,7 +126,7 @@ async def test_an_old_intent_is_answered_as_a_new_one(
         await north.service.call(lambda: steps.withdraw_intent(core, bytes.fromhex(withdrawn.intent)))
         await nodes[BOARD].stop()
         expired = await file(north, world, step("pooled", run="run-4"))
-        await until(lambda: asked(core, expired).asks == 2)
+        await until(lambda: asked(core, expired).request_count == 2)
         core.dispatch_requester_event(
             VoterAbstained(BOARD, asked(core, expired).require_last_vote_request().id, "clock")
         )
@@ -196,7 +199,7 @@ async def test_what_waits_is_taken_up_after_a_restart_whatever_was_decided_since
                 north.store.save_intent(IntentRow(since, "run", "step", since, "permitted", b"", now + 1))
         back = north.reborn().core
         assert back.resume_intents() == 1
-        assert back.waited == {bytes.fromhex(waiting.intent)}
+        assert back.waiting_at_startup == {bytes.fromhex(waiting.intent)}
         assert [each.intent.id.hex() for each in back.requester.list_active_intents()] == [waiting.intent]
 
 
@@ -212,7 +215,7 @@ def asked(core: CoalitionCore, answer: StepResponse) -> TrackedIntent:
 
 
 def standing(core: CoalitionCore, answer: StepResponse) -> str:
-    return asked(core, answer).standing
+    return asked(core, answer).status
 
 
 def no_of(member: Organization, core: CoalitionCore, answer: StepResponse) -> VoteArrived:

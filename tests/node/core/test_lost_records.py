@@ -92,7 +92,7 @@ async def test_a_restored_node_gets_its_own_decisions_back(
         assert south.store.list_heads(f"{NORTH}/plain/b") == [head]
         # They are history: nobody asks, starts or waits for them again.
         for answer in (made, refused, waits):
-            record = again.core.holdings.get(bytes.fromhex(answer.intent))
+            record = again.core.record_set.get(bytes.fromhex(answer.intent))
             assert get_intent_status(again.core, record) is not None
             assert again.core.requester.get_tracked_intent(record.id) is None
         await until(

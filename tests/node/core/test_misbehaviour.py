@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.state_machines.accuser import PROOFS_OF_RULE_MAX
+from comity.attestation.state_machines.accuser import PROOFS_PER_RULE_MAX
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import MaterializationRequest, StartRequest, StepResponse
 from comity.node.core.batches import split_into_frames
@@ -58,14 +58,14 @@ def second_vote(core: CoalitionCore, world: World, answer: StepResponse, liar: s
 
 
 def proofs(node: RunningNode) -> list[Any]:
-    return node.core.holdings.state.list_by_kind("misbehaviour")
+    return node.core.record_set.state.list_by_kind("misbehaviour")
 
 
 def permitted_by(node: RunningNode, answer: StepResponse) -> set[str]:
     tracked = node.core.requester.get_tracked_intent(bytes.fromhex(answer.intent))
     assert tracked is not None
     assert tracked.permit is not None
-    found = [node.core.holdings.get(i) for i in tracked.permit.body.votes]
+    found = [node.core.record_set.get(i) for i in tracked.permit.body.votes]
     return {vote.member for vote in found if vote is not None}
 
 
@@ -113,7 +113,7 @@ async def test_two_actuations_are_proved_by_who_sees_both(autojump: object) -> N
     async with running(world) as nodes:
         north, south = nodes[NORTH], nodes[SOUTH]
         await south.service.call(lambda: south.core.admit_records([r for r in records if r.id != made[1].id]))
-        one = south.core.holdings.get(made[0].id)
+        one = south.core.record_set.get(made[0].id)
         assert one is not None
         assert versions.list_adverse_findings(south.core, one) == []
         await north.service.call(lambda: north.core.admit_records(records))
@@ -133,7 +133,7 @@ async def test_own_contradictions_are_told_to_the_operator_only(autojump: object
         twin = second_vote(north.core, world, answer, NORTH)
         await north.service.call(lambda: north.core.admit_records([twin]))
         assert proofs(north) == []
-        assert north.core.holdings.drain_contradictions() == ()
+        assert north.core.record_set.drain_contradictions() == ()
 
 
 async def test_a_proof_is_kept_over_a_restart(autojump: object) -> None:
@@ -146,7 +146,7 @@ async def test_a_proof_is_kept_over_a_restart(autojump: object) -> None:
         await north.service.call(lambda: north.core.admit_records([twin]))
         await north.stop()
         again = north.reborn()
-        assert again.core.holdings.find_double_voters(world.genesis.id) == {liar}
+        assert again.core.record_set.find_double_voters(world.genesis.id) == {liar}
         again.core.admit_records(
             [twin, *(v.record for v in north.core.requester.list_tracked_intents()[0].votes.values())]
         )
@@ -163,7 +163,7 @@ def test_words_about_nothing_use_up_no_proof() -> None:
     made = [south.actuate(permit_of(world, south.intent("plain/m", run=run))) for run in ("1", "2")]
     kept = [south.holdings.get(i) for i in tuple(south.holdings._execution)]
     core = still(world, NORTH)
-    for number in range(PROOFS_OF_RULE_MAX["two_asks"] + 5):
+    for number in range(PROOFS_PER_RULE_MAX["two_asks"] + 5):
         for twin in (1, 2):
             nothing = sha256(b"nothing %d" % number)
             body = msgspec.structs.replace(
@@ -176,7 +176,7 @@ def test_words_about_nothing_use_up_no_proof() -> None:
                 [south.node.create_record("vote", body, START), south.node.create_record("ask", ask, START)]
             )
         core.drain_outbox()
-    assert core.holdings.state.list_by_kind("misbehaviour") == []
+    assert core.record_set.state.list_by_kind("misbehaviour") == []
     twin_vote = msgspec.structs.replace(vote.body, salt=NO_SALT, expires=vote.body.expires - 1)
     twin_ask = msgspec.structs.replace(asked.ask.body, salt=NO_SALT, relied=())
     core.admit_records([r.record for r in kept if r is not None and r.header.kind != "vote"])
@@ -190,7 +190,7 @@ def test_words_about_nothing_use_up_no_proof() -> None:
     core.admit_records(made)
     core.drain_outbox()
     core.drain_outbox()
-    written = {record.body.rule for record in core.holdings.state.list_by_kind("misbehaviour")}
+    written = {record.body.rule for record in core.record_set.state.list_by_kind("misbehaviour")}
     assert written == {"two_votes", "two_asks", "two_actuations"}
 
 
@@ -205,21 +205,21 @@ def test_who_contradicts_itself_without_end_costs_a_bounded_number_of_proofs() -
             [world[SOUTH].node.create_record("vote", body, START, subject=(vote.body.intent,))]
         )
         core.drain_outbox()
-    assert len(core.holdings.state.list_by_kind("misbehaviour")) == 1
+    assert len(core.record_set.state.list_by_kind("misbehaviour")) == 1
     at_once = still(world, BOARD)
     twins = [msgspec.structs.replace(vote.body, salt=NO_SALT, expires=START + number) for number in (1, 2, 3)]
     at_once.admit_records([world[SOUTH].node.create_record("vote", body, START) for body in twins])
     at_once.drain_outbox()
     at_once.drain_outbox()
-    assert len(at_once.holdings.state.list_by_kind("misbehaviour")) == 1
+    assert len(at_once.record_set.state.list_by_kind("misbehaviour")) == 1
     asked = world.decide(world[SOUTH].intent("plain/s"))
     core.admit_records([asked.intent.record])
-    for number in range(PROOFS_OF_RULE_MAX["two_asks"] + 10):
+    for number in range(PROOFS_PER_RULE_MAX["two_asks"] + 10):
         ask = msgspec.structs.replace(asked.ask.body, salt=NO_SALT, relied=(sha256(b"%d" % number),))
         core.admit_records([world[SOUTH].node.create_record("ask", ask, START)])
         core.drain_outbox()
-    rules = Counter(record.body.rule for record in core.holdings.state.list_by_kind("misbehaviour"))
-    assert rules == {"two_votes": 1, "two_asks": PROOFS_OF_RULE_MAX["two_asks"]}
+    rules = Counter(record.body.rule for record in core.record_set.state.list_by_kind("misbehaviour"))
+    assert rules == {"two_votes": 1, "two_asks": PROOFS_PER_RULE_MAX["two_asks"]}
 
 
 def test_an_answer_that_is_no_vote_is_not_held_without_being_kept() -> None:
@@ -233,7 +233,7 @@ def test_an_answer_that_is_no_vote_is_not_held_without_being_kept() -> None:
     assert tracked.ask is not None
     revocation = world[SOUTH].revoke(world[SOUTH].certificate.id)
     core.receive_vote_response(SOUTH, tracked.ask.id, encode_frame(VoteFrame(vote=revocation.to_bytes())))
-    assert core.holdings.peek(revocation.id) is None
+    assert core.record_set.peek(revocation.id) is None
     assert tracked.declined == {SOUTH: "answer_unreadable"}
     assert [record.id for record in core.admit_records([revocation]).admitted] == [revocation.id]
 
@@ -319,7 +319,7 @@ def test_who_says_again_what_voters_knew_takes_no_permit_away() -> None:
         for name, inputs in (("x", (own.id,)), ("y", ()))
     )
     tracked = world.decide(institute.intent(groups=classes))
-    assert tracked.standing == "permitted"
+    assert tracked.status == "permitted"
     assert [claim.index for claim in tracked.permit.body.claims] == [1]
     assert not is_permit_invalidated(institute.holdings, tracked.intent, tracked.permit)
     world.tell(institute.observe(own.id, "failed", claim="once_more"))
@@ -373,7 +373,7 @@ def spoken_against(node: RunningNode, answer: StepResponse) -> bool:
     tracked = node.core.requester.get_tracked_intent(bytes.fromhex(answer.intent))
     assert tracked is not None
     assert tracked.permit is not None
-    return is_permit_invalidated(node.core.holdings, tracked.intent, tracked.permit)
+    return is_permit_invalidated(node.core.record_set, tracked.intent, tracked.permit)
 
 
 async def test_a_slot_is_not_made_twice_by_who_has_made_it(autojump: object) -> None:

@@ -93,7 +93,7 @@ async def set_back(home, witness, *, without_checkpoints=False):
 @pytest.mark.parametrize("kind", [4, 1])
 async def test_an_outside_witness_cosigns_the_log_once_it_is_registered(place, witness, kind, monkeypatch):
     # The witness has to cosign the last checkpoint, also on a busy machine.
-    monkeypatch.setattr("comity.node.core.witnessing.AT_STOP_S", DEADLINE_S)
+    monkeypatch.setattr("comity.node.core.witnessing.SHUTDOWN_TIMEOUT_S", DEADLINE_S)
     home = home_with(place, witness, f"{witness.url}/", kind)
     async with running(home) as house:
         origin = await register(house, witness)
@@ -214,8 +214,8 @@ async def test_the_node_hangs_up_on_an_endless_answer(place, witness, monkeypatc
         return await trio.to_thread.run_sync(lambda: witness.drips.get(timeout=DEADLINE_S))
 
     # Each request has to reach the witness before its timeout, and no periodic request may come between.
-    monkeypatch.setattr("comity.node.core.witnessing.AT_STOP_S", 1.0)
-    monkeypatch.setattr("comity.node.core.witnessing.LOOK_EVERY_S", 3_600.0)
+    monkeypatch.setattr("comity.node.core.witnessing.SHUTDOWN_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("comity.node.core.witnessing.POLL_INTERVAL_S", 3_600.0)
     home = home_with(place, witness)
     async with running(home) as house:
         await register(house, witness)

@@ -43,7 +43,7 @@ async def submit(
 
 def standing(node: RunningNode, intent: bytes) -> str:
     tracked = node.core.requester.get_tracked_intent(intent)
-    return tracked.standing if tracked is not None else ""
+    return tracked.status if tracked is not None else ""
 
 
 async def again(node: RunningNode, nodes: dict[str, RunningNode], nursery: trio.Nursery) -> RunningNode:
@@ -63,9 +63,9 @@ async def test_what_is_made_together_waits_together_after_a_restart(autojump_clo
     north = await again(nodes[NORTH], nodes, nursery)
     tracked = north.core.requester.get_tracked_intent(intent)
     assert tracked is not None
-    before = tracked.asks
-    await until(lambda: tracked.asks > before and tracked.standing != "asking")
-    assert tracked.standing == "deferred"
+    before = tracked.request_count
+    await until(lambda: tracked.request_count > before and tracked.status != "asking")
+    assert tracked.status == "deferred"
 
 
 def connected(nodes: dict[str, RunningNode]) -> bool:
@@ -82,11 +82,11 @@ async def test_a_held_intent_survives_a_restart_under_its_id(autojump_clock, wor
     assert {name for name, vote in row["votes"].items() if vote == "silent"} == {SOUTH, BOARD}
     tracked = nodes[NORTH].core.requester.get_tracked_intent(intent)
     assert tracked is not None
-    await until(lambda: tracked.asks == 3 and tracked.standing == "held")
-    asks = tracked.asks
+    await until(lambda: tracked.request_count == 3 and tracked.status == "held")
+    asks = tracked.request_count
     north = await again(nodes[NORTH], nodes, nursery)
     await until(lambda: standing(north, intent) == "held")
-    await until(lambda: north.core.requester.get_tracked_intent(intent).asks == asks + 1)
+    await until(lambda: north.core.requester.get_tracked_intent(intent).request_count == asks + 1)
     assert [each["intent"] for each in list_waiting(north.core)] == [intent.hex()]
     back = await again(nodes[SOUTH], nodes, nursery)
     await until(lambda: back.core.voter.is_ready_to_vote(back.core.clock.now()))
@@ -102,7 +102,7 @@ async def test_what_others_say_of_an_intent_hides_nothing_of_it(autojump_clock, 
     await until(lambda: standing(north, intent) == "held")
     tracked = north.core.requester.get_tracked_intent(intent)
     assert tracked is not None
-    await until(lambda: tracked.asks == 3 and tracked.standing == "held")
+    await until(lambda: tracked.request_count == 3 and tracked.status == "held")
     noise = (Observation(salt=NO_SALT, claim=f"noise_{number}") for number in range(3 * QUERY_ROWS_MAX))
     author, at = world[INSTITUTE].node, north.core.clock.now()
     north.core.store.put(
@@ -114,7 +114,7 @@ async def test_what_others_say_of_an_intent_hides_nothing_of_it(autojump_clock, 
     north = await again(north, nodes, nursery)
     taken = north.core.requester.get_tracked_intent(intent)
     assert taken is not None
-    assert taken.asks >= 3
+    assert taken.request_count >= 3
     for name in (SOUTH, BOARD):
         await again(nodes[name], nodes, nursery)
     await until(lambda: standing(north, intent) == "permitted")
@@ -136,7 +136,7 @@ async def test_what_has_waited_longest_is_listed_first(autojump_clock, world, no
 async def test_an_expired_intent_is_said_to_be_so_after_a_restart(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(requester, "ASKS_PER_INTENT_MAX", 2)
+    monkeypatch.setattr(requester, "VOTE_REQUESTS_PER_INTENT_MAX", 2)
     world = World()
     async with running(world) as nodes, trio.open_nursery() as nursery:
         await until(lambda: connected(nodes))

@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.node.core.batches import PORTION_RECORDS_MAX
+from comity.node.core.batches import BATCH_RECORDS_MAX
 from comity.node.core.core import CoalitionCore
 from comity.node.core.feed_cursors import advance_feed_cursor, get_feed_cursor
 from comity.node.core.identity import NodeIdentity
@@ -122,7 +122,7 @@ async def test_a_page_of_dear_records_lets_a_vote_through(autojump_clock: trio.t
             await service.handle_request(HONEST, encode_frame(FeedFrame()))
             waited = trio.current_time() - began
         assert waited <= 3, flood.__name__
-        assert len(core.holdings.state.list_by_kind("owner_policy")) == 40
+        assert len(core.record_set.state.list_by_kind("owner_policy")) == 40
         assert max(core.calls) == 1, "a record with rules is the last of its portion"
 
 
@@ -130,11 +130,11 @@ async def test_a_flood_of_reports_is_flushed_by_the_portion(autojump_clock: trio
     world = World()
     core = Counted(world)
     service = CoalitionService(core, OneAtATime())
-    count = 4 * PORTION_RECORDS_MAX
+    count = 4 * BATCH_RECORDS_MAX
     await service.admit_in_batches(LIAR, encoded(reports(world, count)))
-    assert core.calls == [PORTION_RECORDS_MAX] * 4
+    assert core.calls == [BATCH_RECORDS_MAX] * 4
     assert core.store.flushes == 4
-    assert len(core.holdings.state.list_by_kind("observation")) == count
+    assert len(core.record_set.state.list_by_kind("observation")) == count
 
 
 async def test_the_revocations_of_a_page_are_acknowledged_together(
@@ -143,10 +143,10 @@ async def test_the_revocations_of_a_page_are_acknowledged_together(
     world = World()
     core = Counted(world)
     south = world[SOUTH]
-    issued = [south.credential(f"operator/{n}") for n in range(PORTION_RECORDS_MAX)]
+    issued = [south.credential(f"operator/{n}") for n in range(BATCH_RECORDS_MAX)]
     revoked = [south.revoke(each.id) for each in issued]
     await CoalitionService(core, OneAtATime()).admit_in_batches(HONEST, encoded((*issued, *revoked)))
-    (said,) = core.holdings.state.list_by_kind("acknowledgement")
+    (said,) = core.record_set.state.list_by_kind("acknowledgement")
     assert set(said.header.subject) == {each.id for each in revoked}
 
 
@@ -163,10 +163,10 @@ async def test_a_page_that_breaks_off_is_asked_for_again(autojump_clock: trio.te
         real(event)
 
     core.dispatch_requester_event = heard
-    whole = encoded(reports(world, 3 * PORTION_RECORDS_MAX))
+    whole = encoded(reports(world, 3 * BATCH_RECORDS_MAX))
     with pytest.raises(DecodeError):
-        await service.admit_in_batches(LIAR, (*whole[: 2 * PORTION_RECORDS_MAX], b"no record"))
-    assert len(core.holdings.state.list_by_kind("observation")) == 2 * PORTION_RECORDS_MAX
+        await service.admit_in_batches(LIAR, (*whole[: 2 * BATCH_RECORDS_MAX], b"no record"))
+    assert len(core.record_set.state.list_by_kind("observation")) == 2 * BATCH_RECORDS_MAX
     assert told == [2], "once for all"
     page = PageFrame(incarnation=b"i" * 16, position=9, records=whole)
     await service.admit_in_batches(LIAR, page.records)

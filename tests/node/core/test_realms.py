@@ -41,13 +41,13 @@ def newest(node: RunningNode, asset: str, realm: str = "production") -> bytes | 
 
 
 def record_of(node: RunningNode, made: bytes) -> Any:
-    held = node.core.holdings.get(made)
+    held = node.core.record_set.get(made)
     assert held is not None
     return held.record
 
 
 def slot(node: RunningNode, made: bytes) -> tuple[int, bytes | None]:
-    record: Any = node.core.holdings.get(made)
+    record: Any = node.core.record_set.get(made)
     return record.body.generation, record.body.previous
 
 
@@ -125,12 +125,12 @@ async def test_a_partner_is_shown_no_preview_unless_it_works_in_it(autojump_cloc
         assert [row.actuation for row in published_assets.list_coalition_partner_assets(south.core)] == [
             first.hex()
         ]
-        assert south.core.holdings.get(tried) is None
+        assert south.core.record_set.get(tried) is None
         below = await asked(institute, world, "plain/b", A, who=PREVIEWS)
-        intent: Any = institute.core.holdings.get(bytes.fromhex(below.intent))
+        intent: Any = institute.core.record_set.get(bytes.fromhex(below.intent))
         assert (below.outcome, intent.body.classes[0].inputs) == ("execute", (tried,))
         in_production = await asked(institute, world, "plain/b", A, run="2")
-        intent = institute.core.holdings.get(bytes.fromhex(in_production.intent))
+        intent = institute.core.record_set.get(bytes.fromhex(in_production.intent))
         assert (in_production.outcome, intent.body.classes[0].inputs) == ("execute", (first,))
         assert [row.actuation for row in published_assets.list_coalition_partner_assets(institute.core)] == [
             first.hex()

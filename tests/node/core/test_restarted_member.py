@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 import trio
 
-from comity.attestation.state_machines.requester import HURRIES_MAX
+from comity.attestation.state_machines.requester import FAST_RETRIES_MAX
 from comity.node.client.step_schemas import MaterializationRequest, StartRequest, StepRequest
 from comity.node.intents.deciding import decisions
 from comity.node.intents.execution import materializations, starts
-from comity.protocol.limits import ASK_BACKOFF_S_MIN, START_MARGIN_S
+from comity.protocol.limits import START_MARGIN_S, VOTE_REQUEST_BACKOFF_S_MIN
 from comity.protocol.serialization.identifiers import sha256
 from memory_store import MemoryStore
 from nodes import RunningNode, running, until
@@ -40,7 +40,7 @@ async def submit(node: RunningNode, world: World, wanted: StepRequest) -> bytes:
 
 def standing(node: RunningNode, intent: bytes) -> str:
     tracked = node.core.requester.get_tracked_intent(intent)
-    return tracked.standing if tracked is not None else ""
+    return tracked.status if tracked is not None else ""
 
 
 async def test_a_quorum_that_restarts_decides_within_seconds(autojump_clock, world, nodes, nursery):
@@ -56,7 +56,7 @@ async def test_a_quorum_that_restarts_decides_within_seconds(autojump_clock, wor
         await nursery.start(again.run)
     began = trio.current_time()
     await until(lambda: standing(north, intent) == "permitted")
-    assert trio.current_time() - began < START_MARGIN_S + ASK_BACKOFF_S_MIN
+    assert trio.current_time() - began < START_MARGIN_S + VOTE_REQUEST_BACKOFF_S_MIN
 
 
 @pytest.mark.slow
@@ -81,8 +81,8 @@ async def test_who_always_says_that_it_is_starting_hurries_nobody_for_long(
         tracked = north.core.requester.get_tracked_intent(intent)
         assert tracked is not None
         # 10, 20, 40, 80 and 160 seconds, after the early ones.
-        assert tracked.asks <= HURRIES_MAX + 7
-        assert tracked.hurries == HURRIES_MAX
+        assert tracked.request_count <= FAST_RETRIES_MAX + 7
+        assert tracked.fast_retries == FAST_RETRIES_MAX
 
 
 @pytest.mark.parametrize("kept", [True, False])
@@ -103,7 +103,7 @@ async def test_heads_are_raised_whichever_way_an_actuation_comes(autojump_clock,
     assert isinstance(south.store, MemoryStore)
     await south.service.fetch_head(f"{NORTH}/plain/a", "")
     (head,) = south.store.list_heads(f"{NORTH}/plain/a")
-    assert south.core.holdings.get(head.actuation) is not None
+    assert south.core.record_set.get(head.actuation) is not None
 
 
 async def test_the_first_vote_after_return_knows_what_was_missed(autojump_clock, world, nodes, nursery):
@@ -112,18 +112,20 @@ async def test_the_first_vote_after_return_knows_what_was_missed(autojump_clock,
     revocation = world[NORTH].revoke(world[NORTH].credentials["automation/main"][1].id)
     board = nodes[BOARD]
     await board.service.call(lambda: board.core.publish([revocation]))
-    await until(lambda: all(revocation.id in nodes[name].core.holdings.state for name in (BOARD, INSTITUTE)))
+    await until(
+        lambda: all(revocation.id in nodes[name].core.record_set.state for name in (BOARD, INSTITUTE))
+    )
     # Without this one there is no quorum but with who comes back.
     await nodes[INSTITUTE].stop()
     again = nodes[SOUTH].reborn()
-    assert revocation.id not in again.core.holdings.state
+    assert revocation.id not in again.core.record_set.state
     again.transport.set_peers([node.peer for node in nodes.values() if node.name != SOUTH])
     await nursery.start(again.run)
     north = nodes[NORTH]
     intent = await submit(north, world, step("plain/a"))
     await until(lambda: standing(north, intent) == "refused")
     votes = [r for r in again.store.find_by_kind("vote") if r.header.member == SOUTH]
-    first = again.core.holdings.get(min(votes, key=lambda r: r.header.at).id)
+    first = again.core.record_set.get(min(votes, key=lambda r: r.header.at).id)
     assert first is not None
     assert first.body.adverse == (revocation.id,)
 

@@ -136,8 +136,8 @@ async def test_late_node_converges_from_any_honest_peer(autojump_clock) -> None:
     world = World()
     async with running(world, knows=[SOUTH]) as nodes:
         await until(lambda: all(len(node.service.get_connected_members()) == 3 for node in nodes.values()))
-        await until(lambda: all(node.core.holdings.get_governance() is not None for node in nodes.values()))
-        sets = {name: {r.id for r in node.core.holdings.state} for name, node in nodes.items()}
+        await until(lambda: all(node.core.record_set.get_governance() is not None for node in nodes.values()))
+        sets = {name: {r.id for r in node.core.record_set.state} for name, node in nodes.items()}
         assert len({frozenset(ids) for ids in sets.values()}) == 1
         answer = await submit(nodes[INSTITUTE], world, step("plain/a"))
         assert answer.outcome == "execute"
@@ -162,12 +162,12 @@ async def test_a_member_that_never_answers_delays_no_other(autojump_clock, world
     began = trio.current_time()
     offered = world[writer.name].credentials["automation/main"][1].id
     await writer.service.call(lambda: writer.core.publish([world[writer.name].revoke(offered)]))
-    await until(lambda: all(node.core.holdings.list_adverse_records([offered]) for node in (reader, other)))
+    await until(lambda: all(node.core.record_set.list_adverse_records([offered]) for node in (reader, other)))
     assert trio.current_time() - began < 1
     # The writer does not offer this one, so the others have to pull it.
     pulled = world[other.name].credentials["automation/main"][1].id
     writer.core.admit_records([world[other.name].revoke(pulled)])
-    await until(lambda: reader.core.holdings.list_adverse_records([pulled]))
+    await until(lambda: reader.core.record_set.list_adverse_records([pulled]))
     assert trio.current_time() - began < 2 * PULL_EVERY_S
     # This one travels only on request.
     intent = world[writer.name].intent("plain/a")
@@ -194,7 +194,7 @@ async def test_approval_goes_to_whoever_waits_for_it(autojump_clock, world, node
     assert answer.outcome == "defer"
     assert [need.code for need in answer.needs] == ["approval"]
     intent_id = bytes.fromhex(answer.intent)
-    seen = south.core.holdings.get(intent_id)
+    seen = south.core.record_set.get(intent_id)
     assert seen is not None, "a voter holds the intent that it judged"
     approval = world[SOUTH].approve("operator/dpo", seen.record)
     await south.service.call(lambda: south.core.publish([approval], [INSTITUTE]))
@@ -210,7 +210,7 @@ async def test_revocation_stops_an_unstarted_permit(autojump_clock, world, nodes
     with pytest.raises(RequestRefusedError) as caught:
         await make(north, answer, b"x")
     assert caught.value.code == "adverse_held"
-    await until(lambda: all(n.core.holdings.list_adverse_records([credential.id]) for n in nodes.values()))
+    await until(lambda: all(n.core.record_set.list_adverse_records([credential.id]) for n in nodes.values()))
     refused = await submit(north, world, step("plain/b"))
     assert refused.outcome == "refuse"
 
@@ -309,7 +309,7 @@ async def test_one_members_junk_does_not_hide_what_others_publish(autojump_clock
     await make(north, await submit(north, world, step("plain/a")), b"x")
     (head,) = north.store.heads(f"{NORTH}/plain/a")
     await institute.service.fetch_head(f"{NORTH}/plain/a", "")
-    actuation = north.core.holdings.get(head.actuation)
+    actuation = north.core.record_set.get(head.actuation)
     assert actuation is not None
     monkeypatch.setattr(published_assets, "PARTNER_SLOTS_MAX", 3)
     junk = [
@@ -335,7 +335,7 @@ async def test_a_head_waits_for_the_certificate_of_its_actuation(autojump_clock,
     north, south = nodes[NORTH], nodes[SOUTH]
     await make(north, await submit(north, world, step("plain/a")), b"x")
     made = north.store.heads(f"{NORTH}/plain/a")[0].actuation
-    records = collect_verification_records(north.core.holdings, made)
+    records = collect_verification_records(north.core.record_set, made)
     south.core.admit_records([record for record in records if record.id == made])
     before = south.store.heads(f"{NORTH}/plain/a")
     for record in records:
@@ -349,4 +349,4 @@ async def test_a_service_that_has_ended_sends_nothing(autojump_clock, world, nod
     """The service of another coalition may still call it."""
     await nodes[NORTH].stop()
     answer = await submit(nodes[NORTH], world, step("plain/a"))
-    assert nodes[INSTITUTE].core.holdings.get(bytes.fromhex(answer.intent)) is None
+    assert nodes[INSTITUTE].core.record_set.get(bytes.fromhex(answer.intent)) is None

@@ -71,7 +71,7 @@ async def test_a_flood_of_one_peer_lets_the_others_through(
 
 
 async def test_more_calls_than_may_wait_wait_at_the_door(monkeypatch: Any) -> None:
-    monkeypatch.setattr(worker_module, "WAITING_MAX", 3)
+    monkeypatch.setattr(worker_module, "QUEUED_CALLS_MAX", 3)
     worker = WorkerThread("test")
     try:
         most = 0
@@ -94,8 +94,8 @@ async def test_more_calls_than_may_wait_wait_at_the_door(monkeypatch: Any) -> No
 async def test_a_busy_coalition_and_local_programs_hold_up_another_for_one_call_each(
     monkeypatch: Any,
 ) -> None:
-    monkeypatch.setattr(worker_module, "WAITING_MAX", 8)
-    monkeypatch.setattr(worker_module, "LONG_S", math.inf)
+    monkeypatch.setattr(worker_module, "QUEUED_CALLS_MAX", 8)
+    monkeypatch.setattr(worker_module, "LONG_CALL_S", math.inf)
     worker, go, done = WorkerThread("test"), threading.Event(), []
 
     def answered(core: object, payload: bytes, peer: str, **only: bool) -> bytes:
@@ -126,7 +126,7 @@ async def test_a_long_call_leaves_as_much_time_to_the_short_calls_of_another_lan
     go, done = threading.Event(), []
     long, short = 1.0, 1 / 32
     monkeypatch.setattr(worker_module, "time", SimpleNamespace(perf_counter=lambda: sum(done)))
-    monkeypatch.setattr(worker_module, "FOLLOW_S", 5.0)
+    monkeypatch.setattr(worker_module, "NEXT_CALL_WAIT_S", 5.0)
     worker = WorkerThread("test")
 
     async def calls(lane: str, seconds: float, count: int) -> None:

@@ -49,21 +49,21 @@ async def test_a_record_that_breaks_its_reader_ends_no_node(
         await until(lambda: len(nodes[NORTH].service.get_connected_members()) == 3)
         _hold_unseen(nodes[SOUTH], [before, breaking, after])
         others = [nodes[name] for name in (NORTH, INSTITUTE, BOARD)]
-        await until(lambda: all(n.core.holdings.peek(r.id) for n in others for r in (before, after)))
-        assert not any(node.core.holdings.peek(breaking.id) for node in others)
+        await until(lambda: all(n.core.record_set.peek(r.id) for n in others for r in (before, after)))
+        assert not any(node.core.record_set.peek(breaking.id) for node in others)
         intent = world[NORTH].intent("plain/a", at=START)
         changed = nodes[NORTH].service.get_intent_change_event(intent.id)
         await nodes[NORTH].service.call(lambda: nodes[NORTH].core.submit_intent(intent, ()))
         await changed.wait()
         tracked = nodes[NORTH].core.requester.get_tracked_intent(intent.id)
         assert tracked is not None
-        assert tracked.standing == "permitted"
+        assert tracked.status == "permitted"
 
 
 def _hold_unseen(node: Any, records: list[SignedRecord]) -> None:
     """The liar's own software does not look at what it publishes."""
     for record in records:
-        node.core.holdings._hold(verify_record(record, node.core.holdings.directory))
+        node.core.record_set._hold(verify_record(record, node.core.record_set.directory))
         node.core.store.put([record], own=True)
 
 
@@ -78,6 +78,6 @@ async def test_a_failing_disk_is_no_unbearable_record(
         def fails(*_: Any, **__: Any) -> Any:
             raise StoreError("the disk failed")
 
-        monkeypatch.setattr(north.holdings, "admit", fails)
+        monkeypatch.setattr(north.record_set, "admit", fails)
         with pytest.raises(StoreError):
             north.admit_records([world[SOUTH].credential("operator/x")])

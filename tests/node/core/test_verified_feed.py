@@ -47,7 +47,7 @@ class Starts:
 
 @pytest.fixture
 def starts(monkeypatch: pytest.MonkeyPatch) -> Starts:
-    monkeypatch.setattr(verified_feed, "MARK_EVERY", 1)
+    monkeypatch.setattr(verified_feed, "WATERMARK_INTERVAL", 1)
     return Starts(monkeypatch)
 
 
@@ -55,7 +55,7 @@ def test_a_record_is_verified_by_one_start(starts: Starts) -> None:
     records = len(starts.world.common)
     assert starts.start() == records
     assert starts.start() == 0
-    assert len(starts.core.holdings.state) == records
+    assert len(starts.core.record_set.state) == records
     starts.core.admit_records([starts.world[SOUTH].credential("operator/new")])
     assert starts.start() == 1
     assert starts.start() == 0
@@ -67,7 +67,7 @@ def test_a_signature_that_was_changed_in_the_store_is_noticed(starts: Starts) ->
     signature = replace(changed.signatures[0], value=bytes(64))
     starts.store._records[changed.id] = replace(changed, signatures=(signature,))
     assert starts.start() >= len(starts.world.common)
-    assert starts.core.holdings.get(changed.id) is not None, "the world tells of it again"
+    assert starts.core.record_set.get(changed.id) is not None, "the world tells of it again"
     # The wrong copy stays in the store, so nothing from there on counts as verified.
     assert starts.start() > 0
 
@@ -81,7 +81,7 @@ def test_another_key_of_the_node_verifies_all(starts: Starts) -> None:
 
 def test_a_few_new_records_do_not_move_the_mark(starts: Starts, monkeypatch: pytest.MonkeyPatch) -> None:
     starts.start()
-    monkeypatch.setattr(verified_feed, "MARK_EVERY", 3)
+    monkeypatch.setattr(verified_feed, "WATERMARK_INTERVAL", 3)
     starts.core.admit_records([starts.world[SOUTH].credential(f"operator/{number}") for number in range(2)])
     assert [starts.start(), starts.start()] == [2, 2]
     starts.core.admit_records([starts.world[SOUTH].credential("operator/last")])
@@ -114,7 +114,7 @@ def test_a_revocation_that_no_start_reads_counts_from_the_first_vote_on(
     starts.core.drain_outbox()
     starts.core.run_maintenance()
     assert starts.start() == 0
-    assert (revocation.id in starts.core.holdings.state.unread) is revoked
+    assert (revocation.id in starts.core.record_set.state.unread) is revoked
     assert vote_for_south(starts) is mode
 
 
@@ -126,4 +126,4 @@ def test_a_revocation_is_not_acknowledged_again_by_the_next_start(starts: Starts
         starts.start()
         starts.core.drain_outbox()
         starts.core.run_maintenance()
-    assert starts.core.holdings.state.count("acknowledgement") == 1
+    assert starts.core.record_set.state.count("acknowledgement") == 1

@@ -34,7 +34,7 @@ PROOFS = "SELECT count(*) FROM records WHERE kind = 'misbehaviour'"
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(witnessing, "LOOK_EVERY_S", 0.03)
+    monkeypatch.setattr(witnessing, "POLL_INTERVAL_S", 0.03)
 
 
 class FastClock(EarlierClock):
@@ -156,8 +156,8 @@ async def test_idle_nodes_write_nothing(place: Path, monkeypatch: pytest.MonkeyP
 async def test_a_silent_witness_delays_a_report_and_a_stop_only_briefly(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(witnessing, "ANSWER_S", 0.1)
-    monkeypatch.setattr(witnessing, "AT_STOP_S", 0.1)
+    monkeypatch.setattr(witnessing, "RESPONSE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(witnessing, "SHUTDOWN_TIMEOUT_S", 0.1)
     homes = found(place, (A, B))
     async with street() as here:
         house = await here.start(homes[A], make_transport=noting(here, [], is_heard=False))

@@ -44,7 +44,7 @@ async def test_members_cosign_a_checkpoint_over_all_records(place):
 
 async def test_a_witness_shows_a_node_that_its_disk_was_set_back(place, monkeypatch):
     # The witness has to cosign the last checkpoint, also on a busy machine.
-    monkeypatch.setattr("comity.node.core.witnessing.AT_STOP_S", DEADLINE_S)
+    monkeypatch.setattr("comity.node.core.witnessing.SHUTDOWN_TIMEOUT_S", DEADLINE_S)
     homes = found(place, (NORTH, SOUTH))
     store, copy = homes[NORTH].store, place / "copy"
     async with inhabited(homes) as houses:

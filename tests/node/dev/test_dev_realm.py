@@ -12,7 +12,7 @@ from api_calls import equip, make, solo, step, submit
 from comity.node.client import NotPermittedError, ReadRequest, StepResponse
 from comity.node.dev import coalition_setup as dev_founding
 from comity.node.dev import folder as dev
-from comity.node.dev.folder import REALM, REFUSED, DevFolder
+from comity.node.dev.folder import REALM, WRONG_ENVIRONMENT_REASON, DevFolder
 from comity.protocol.serialization.identifiers import PRODUCTION, sha256
 from houses import RunningHouse, short_folder, street
 
@@ -75,7 +75,7 @@ async def test_what_it_makes_is_of_the_preview(folder: DevFolder) -> None:
 async def test_no_credential_makes_anything_in_production(folder: DevFolder) -> None:
     async with running(folder) as (first, *_):
         answer = await in_production(first)
-        assert (answer.outcome, codes(answer)) == ("refuse", {REFUSED})
+        assert (answer.outcome, codes(answer)) == ("refuse", {WRONG_ENVIRONMENT_REASON})
         # Every member refuses it by itself, the asking one too.
         assert list(answer.votes.values()) == ["refuse"] * 3
 

@@ -138,7 +138,7 @@ def test_a_command_that_hangs_is_ended_with_its_children(
     os.mkfifo(pipe)
     (service.place / "sign").write_text(f"tail -f /dev/null > {pipe}; true")
     monkeypatch.setenv("COMITY_KEY_TIMEOUT_S", "1")
-    monkeypatch.setattr("comity.node.node_dir.signing_devices.SLOW_S", 0)
+    monkeypatch.setattr("comity.node.node_dir.signing_devices.WAIT_NOTICE_AFTER_S", 0)
     with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as held:  # noqa: PTH123
         with pytest.raises(DeviceError, match="timed out after 1 s"):
             SigningDevice(service.address).sign(MESSAGE)

@@ -130,9 +130,9 @@ async def test_a_proxy_that_is_silent_or_talks_nonsense_is_named_and_not_quoted(
         await stream.send_all(answer)
         await trio.sleep_forever()
 
-    monkeypatch.setattr(http_proxy, "ANSWER_BYTES_MAX", 100)
+    monkeypatch.setattr(http_proxy, "RESPONSE_HEADER_BYTES_MAX", 100)
     if not answer:
-        monkeypatch.setattr(http_proxy, "PROXY_S", 0.2)
+        monkeypatch.setattr(http_proxy, "PROXY_TIMEOUT_S", 0.2)
     listeners: Any = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
     with pytest.raises(ProxyError, match=said) as caught:
         await set_to(tmp_path, listeners[0].socket.getsockname()[1])("::1", 1)

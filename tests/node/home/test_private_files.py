@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.node_dir.private_files import OWNER_ONLY, PUBLIC, read_file, write_file
+from comity.node.node_dir.private_files import OWNER_ONLY, WORLD_READABLE, read_file, write_file
 from comity.protocol.errors import ConfigError
 
 
 @pytest.mark.parametrize("umask", [0o000, 0o077])
-@pytest.mark.parametrize("mode", [OWNER_ONLY, PUBLIC])
+@pytest.mark.parametrize("mode", [OWNER_ONLY, WORLD_READABLE])
 def test_a_file_has_its_mode_whatever_the_umask(tmp_path: Path, umask: int, mode: int) -> None:
     old = os.umask(umask)
     try:
@@ -23,7 +23,7 @@ def test_a_file_has_its_mode_whatever_the_umask(tmp_path: Path, umask: int, mode
     finally:
         os.umask(old)
     assert stat.S_IMODE((tmp_path / "f").stat().st_mode) == mode
-    assert read_file(tmp_path / "f", 1) == (b"x", mode == PUBLIC)
+    assert read_file(tmp_path / "f", 1) == (b"x", mode == WORLD_READABLE)
 
 
 def test_a_file_is_replaced_unless_it_may_not_be(tmp_path: Path) -> None:

@@ -70,10 +70,11 @@ async def test_a_revocation_is_effective_when_a_quorum_has_acknowledged_it(autoj
     await publish(nodes[NORTH], revocation)
     await until(
         lambda: (
-            len(get_acknowledgment_status(nodes[NORTH].core.holdings, revocation.id, START).acknowledged) == 2
+            len(get_acknowledgment_status(nodes[NORTH].core.record_set, revocation.id, START).acknowledged)
+            == 2
         )
     )
-    reach = get_acknowledgment_status(nodes[NORTH].core.holdings, revocation.id, START)
+    reach = get_acknowledgment_status(nodes[NORTH].core.record_set, revocation.id, START)
     assert (reach.acknowledged, reach.missing) == ((NORTH, INSTITUTE), (SOUTH, BOARD))
     assert (reach.quorum, reach.effective) == (3, False)
     # Two of four is no quorum: with the others' votes and a liar's it could still be relied on.
@@ -83,7 +84,7 @@ async def test_a_revocation_is_effective_when_a_quorum_has_acknowledged_it(autoj
         await nursery.start(back.run)
         await until(lambda: effective(nodes[NORTH], revocation))
         nursery.cancel_scope.cancel()
-    reach = get_acknowledgment_status(nodes[NORTH].core.holdings, revocation.id, START)
+    reach = get_acknowledgment_status(nodes[NORTH].core.record_set, revocation.id, START)
     assert reach.missing == (BOARD,)
 
 
@@ -118,7 +119,7 @@ async def test_each_node_acknowledges_once_also_after_a_restart(autojump_clock, 
 
 
 def said(node: RunningNode) -> list[object]:
-    return list(node.core.holdings.state.list_by_kind("acknowledgement"))
+    return list(node.core.record_set.state.list_by_kind("acknowledgement"))
 
 
 async def test_what_its_author_may_not_take_back_is_not_acknowledged(autojump_clock, world, nodes):
@@ -140,7 +141,7 @@ async def test_what_its_author_may_not_take_back_is_not_acknowledged(autojump_cl
 
 
 def held(node: RunningNode, record: SignedRecord) -> VerifiedRecord[Any]:
-    found = node.core.holdings.get(record.id)
+    found = node.core.record_set.get(record.id)
     assert found is not None
     return found
 
@@ -198,7 +199,7 @@ async def test_what_is_waited_for_is_bounded_for_each_member(monkeypatch: pytest
     for number in range(50):
         holdings.admit([world[INSTITUTE].revoke(bytes([number]) * 32)])
         assert acknowledge_revocations(holdings, author, START) == ()
-    assert len(holdings.acknowledged._waiting) == 1 + 8
+    assert len(holdings.acknowledgments._waiting) == 1 + 8
     # What one member says of records that nobody has does not make this node forget another's word.
     holdings.admit([credential])
     (said,) = acknowledge_revocations(holdings, author, START)
@@ -227,7 +228,7 @@ async def test_a_member_has_acknowledged_when_each_of_its_nodes_has(autojump_clo
     revocation = world[NORTH].revoke(automation(world, NORTH).id)
     await publish(nodes[NORTH], revocation)
     await until(lambda: effective(nodes[NORTH], revocation))
-    reach = get_acknowledgment_status(nodes[NORTH].core.holdings, revocation.id, START)
+    reach = get_acknowledgment_status(nodes[NORTH].core.record_set, revocation.id, START)
     # The second node may vote, and has said nothing.
     assert reach.missing == (SOUTH,)
     author = world[SOUTH].node_author("n2", second)
@@ -236,7 +237,7 @@ async def test_a_member_has_acknowledged_when_each_of_its_nodes_has(autojump_clo
         nodes[SOUTH], author.create_record("acknowledgement", body, START, subject=(revocation.id,))
     )
     await until(
-        lambda: get_acknowledgment_status(nodes[NORTH].core.holdings, revocation.id, START).missing == ()
+        lambda: get_acknowledgment_status(nodes[NORTH].core.record_set, revocation.id, START).missing == ()
     )
 
 

@@ -43,7 +43,7 @@ async def weighed(node: RunningNode, world: World, run: str) -> Any:
 
 
 def knows(node: RunningNode, version: bytes, outcome: str, member: str) -> bool:
-    said = node.core.holdings.list_by_subject(version)
+    said = node.core.record_set.list_by_subject(version)
     return any((each.header.outcome, each.member) == (outcome, member) for each in said)
 
 
@@ -76,7 +76,7 @@ async def test_a_policy_demands_that_a_check_passed_and_a_later_warning_ends_tha
         waiting = institute.core.requester.get_tracked_intent(bytes.fromhex(unchecked.intent))
         assert waiting is not None
         # It goes on by itself, under the same intent.
-        await until(lambda: waiting.standing == "permitted")
+        await until(lambda: waiting.status == "permitted")
         await check(north, a, passed=False, severity="warn")
         await until(lambda: knows(institute, a, "observed", NORTH))
         assert (await asked(institute, world, "plain/c", A)).outcome == "defer"

@@ -54,8 +54,8 @@ async def test_an_explained_intent_is_never_the_one_that_is_filed(
     (case,) = cases
     assert case.intent.body.run.orchestrator == ORCHESTRATOR
     assert case.intent.id != draft_intent(node.core, step("plain/a"), defaults(world, NORTH)).intent.id
-    for record in (case.intent, case.ask):
-        assert node.core.holdings.peek(record.id) is None
+    for record in (case.intent, case.vote_request):
+        assert node.core.record_set.peek(record.id) is None
         assert node.store.find_existing_ids([record.id]) == frozenset()
     assert node.core.drain_outbox() == []
 
@@ -97,7 +97,7 @@ async def test_data_of_a_former_member_stays_governed(autojump_clock: object) ->
     node, reads = node_of(world), replace(step("notes"), inputs=[InputSpec(f"{BOARD}/patients")])
     assert is_governed(node.core, reads)
     node.core.accept_epoch(successor(world, START - 1, without=(BOARD,)))
-    assert BOARD not in node.core.holdings.epoch.members
+    assert BOARD not in node.core.record_set.epoch.members
     assert is_governed(node.core, reads)
     with pytest.raises(
         RequestRefusedError, match=f"no materialization record for {BOARD}/patients"

@@ -29,7 +29,7 @@ from comity.node.client import (
     StepResponse,
     WithdrawalRequest,
 )
-from comity.node.derived_state.held_run_lookup import UNHEARD_S_MAX, HeldRun, list_held_runs
+from comity.node.derived_state.held_run_lookup import UNPOLLED_S_MAX, HeldRun, list_held_runs
 from comity.node.derived_state.held_run_signers import find_signable_held_run
 from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
 from comity.node.intents.runs.held_run_updates import poll_held_run_status, update_held_run
@@ -326,9 +326,9 @@ def test_a_run_that_its_queue_does_not_ask_about_is_forgotten() -> None:
         (row,) = core.store.list_runs()
         core.store.save_run(dataclasses.replace(row, updated=core.clock.now() - ago))
 
-    heard(UNHEARD_S_MAX)
+    heard(UNPOLLED_S_MAX)
     assert [held.run for held in list_held_runs(core)] == ["run-1"]
-    heard(UNHEARD_S_MAX + 1)
+    heard(UNPOLLED_S_MAX + 1)
     assert list_held_runs(core) == []
     # Its queue asks again, so it is there.
     assert poll_held_run_status(core, "run-1") is not None
@@ -346,7 +346,7 @@ def test_the_ticket_of_a_run_for_several_purposes_names_none() -> None:
         form = LaunchRequest("dagster", "run-1", "study", sha256(b"code").hex(), asked, holds=True)
         said = [(each, submit_launched_step(core, form, each, defaults, RefusalBackoff())) for each in asked]
         update_held_run(core, form, said)
-        intent = core.holdings.get(bytes.fromhex(said[0][1].intent))
+        intent = core.record_set.get(bytes.fromhex(said[0][1].intent))
         assert find_signable_held_run(core, intent, [{"code": "launch_ticket"}], "")["purpose"] == purpose
 
 

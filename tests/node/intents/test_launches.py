@@ -207,7 +207,7 @@ def test_pauses_between_refusals_double_up_to_an_hour() -> None:
 
 
 def test_refusals_that_are_remembered_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "REFUSALS_KEPT_MAX", 2)
+    monkeypatch.setattr(module, "CACHED_REFUSALS_MAX", 2)
     repeats = RefusalBackoff()
     for number in range(4):
         repeats.record_refusal(bytes([number]), b"intent", 1_000, b"7")

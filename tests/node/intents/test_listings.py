@@ -9,7 +9,7 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client.list_filters import ListFilter
 from comity.node.core.core import CoalitionCore
-from comity.node.notify.change_polling import NEWEST, compute_state_digest
+from comity.node.notify.change_polling import RECORDS_PER_KIND, compute_state_digest
 from comity.node.views import api_listings, intents_and_decisions, paging
 from comity.node.web_ui import views as page_views
 from comity.protocol.bodies.execution import Refusal
@@ -66,5 +66,5 @@ def test_who_decides_and_takes_back_much_hides_nothing_of_another() -> None:
     # A new record is seen behind those of a year that has not come.
     before = compute_state_digest(core)
     assert compute_state_digest(core) == before
-    core.admit_records([refusal(world[NORTH], f"new {NEWEST}", START + 1)])
+    core.admit_records([refusal(world[NORTH], f"new {RECORDS_PER_KIND}", START + 1)])
     assert compute_state_digest(core) != before

@@ -12,7 +12,7 @@ from comity.node.client import OutputSpec
 from comity.node.client.problems import RequestRefusedError
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.intents.drafting.drafts import draft_intent
-from comity.node.store.head_names import PREVIEWS, build_head_name
+from comity.node.store.head_names import ALL_PREVIEWS, build_head_name
 from comity.node.store.queries import Store
 from comity.node.store.rows import Head
 from comity.protocol.bodies.execution import Intent, OutputPartition
@@ -33,7 +33,9 @@ def test_each_partition_follows_its_own_version(tmp_path: Path) -> None:
         with store.open_batch():
             for name in names[2:]:
                 store.advance_head(Head(core.coalition, asset, name, int(name), sha256(name.encode())))
-            store.advance_head(Head(core.coalition, build_head_name(asset, PREVIEWS), "001", 8, bytes(32)))
+            store.advance_head(
+                Head(core.coalition, build_head_name(asset, ALL_PREVIEWS), "001", 8, bytes(32))
+            )
         store._reader.set_trace_callback(queries.append)
         intent = decode_body(draft_intent(core, step("plain/a", outputs=outputs), given).intent, Intent)
         assert 0 < len(queries) < 50

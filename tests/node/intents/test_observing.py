@@ -15,7 +15,7 @@ from rich.console import Console
 
 import stepping
 from comity.node.cli.rules.audit_mode import print_audit_mode_report
-from comity.node.client.audit_mode_file import EVERYTHING, AuditModePatterns
+from comity.node.client.audit_mode_file import ALL_ASSETS_PATTERN, AuditModePatterns
 from comity.node.client.launch_schemas import LaunchRequest, LaunchStepSpec
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import InputSpec, OutputSpec, StepRequest
@@ -23,7 +23,7 @@ from comity.node.intents.deciding.decisions import submit_step
 from comity.node.intents.drafting.credentials_and_tickets import StepDefaults
 from comity.node.intents.drafting.drafts import is_covered_by_audit_mode
 from comity.node.intents.runs.audit_mode_counting import (
-    DAYS_KEPT,
+    RETENTION_DAYS,
     AuditModeCounter,
     record_audit_mode_heartbeat,
 )
@@ -54,7 +54,7 @@ class Observing:
         node.core.drain_outbox()
         self.core, self.observer = node.core, AuditModeCounter()
         self.defaults = StepDefaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
-        self.observe(AuditModePatterns((EVERYTHING,)))
+        self.observe(AuditModePatterns((ALL_ASSETS_PATTERN,)))
 
     def observe(self, observed: AuditModePatterns) -> None:
         self.core.callbacks = dataclasses.replace(self.core.callbacks, read_audit_mode=lambda: observed)
@@ -143,7 +143,7 @@ async def test_what_an_asset_is_made_from_is_enforced_first(autojump_clock: trio
     seen.note(form("plain/a", run="run-2"))
     assert seen.said("command", since=seen.core.clock.now()) == ["comity observe end plain/a"]
     assert seen.said("command", pattern="plain/c") == ["comity observe end plain/a"]
-    seen.observe(AuditModePatterns((EVERYTHING, f"!{NORTH}/plain/a")))
+    seen.observe(AuditModePatterns((ALL_ASSETS_PATTERN, f"!{NORTH}/plain/a")))
     # The run that makes `plain/b` also makes its input, so nobody has to adopt the data of before.
     assert seen.said("advice", "command")[0] == (
         "keep running it together with plain/a, which will get lineage the next time it is materialized",
@@ -312,7 +312,7 @@ async def test_old_observations_go_and_times_without_a_node_are_named(
     autojump_clock.jump(50)
     record_audit_mode_heartbeat(seen.core)
     assert max(each["last"] for each in build_audit_mode_report(seen.core)["gaps"]) == noted
-    autojump_clock.jump(DAYS_KEPT * DAY)
+    autojump_clock.jump(RETENTION_DAYS * DAY)
     record_audit_mode_heartbeat(seen.core)
     found = build_audit_mode_report(seen.core)
     assert (found["observations"], len(found["gaps"])) == ([], 1)
@@ -418,7 +418,7 @@ async def test_a_held_run_is_asked_for_again_once_it_is_under_observation(
 def test_the_last_pattern_that_matches_counts() -> None:
     observed = (
         AuditModePatterns()
-        .with_included(EVERYTHING)
+        .with_included(ALL_ASSETS_PATTERN)
         .with_excluded("a.example/x/**")
         .with_included("a.example/x/y")
     )
@@ -427,7 +427,7 @@ def test_the_last_pattern_that_matches_counts() -> None:
     assert observed.describe() == "*/**, except a.example/x/**; also a.example/x/y"
     assert observed.with_included("a.example/x/**").patterns == ("*/**",)
     assert (
-        observed.with_excluded(EVERYTHING)
+        observed.with_excluded(ALL_ASSETS_PATTERN)
         == AuditModePatterns().with_excluded("a.example/x")
         == AuditModePatterns()
     )
@@ -436,14 +436,14 @@ def test_the_last_pattern_that_matches_counts() -> None:
 def test_what_is_shown_as_observed_is_what_holds() -> None:
     observed = (
         AuditModePatterns()
-        .with_included(EVERYTHING)
+        .with_included(ALL_ASSETS_PATTERN)
         .with_excluded("a.example/x")
         .with_excluded("a.example/y")
         .with_included("a.example/y")
     )
     assert observed.describe() == "*/**, except a.example/x"
     assert observed.with_excluded("a.example/z").with_included("a.example/x") == AuditModePatterns(
-        (EVERYTHING, "!a.example/z")
+        (ALL_ASSETS_PATTERN, "!a.example/z")
     )
     within = (
         observed.with_excluded("a.example/r/**").with_included("a.example/r/one").with_excluded("b.example/x")
@@ -452,7 +452,7 @@ def test_what_is_shown_as_observed_is_what_holds() -> None:
         "*/**, except a.example/x, except a.example/r/**, except b.example/x; also a.example/r/one"
     )
     # Files of earlier releases have rules without an effect.
-    old = AuditModePatterns((EVERYTHING, "!a.example/x", "a.example/y"))
+    old = AuditModePatterns((ALL_ASSETS_PATTERN, "!a.example/x", "a.example/y"))
     assert old.describe() == "*/**, except a.example/x; also a.example/y"
     assert (
         AuditModePatterns()
@@ -466,7 +466,7 @@ def test_what_is_shown_as_observed_is_what_holds() -> None:
 
 @pytest.mark.slow
 def test_the_last_command_for_an_asset_counts() -> None:
-    patterns = (EVERYTHING, "a/**", "a/*", "a/x/*", "*/x/y", "a/*/y", "a/x/y")
+    patterns = (ALL_ASSETS_PATTERN, "a/**", "a/*", "a/x/*", "*/x/y", "a/*/y", "a/x/y")
     assets = ("a/x", "a/x/y", "a/x/z", "a/w/y", "b/x/y", "b/x")
     commands = [(pattern, is_start) for pattern in patterns for is_start in (True, False)]
     # All sequences of up to four commands. Sequences that lead to the same patterns go on as one.

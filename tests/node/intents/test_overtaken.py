@@ -10,7 +10,7 @@ from comity.node.derived_state import step_responses
 from comity.node.intents.deciding import decisions
 from comity.node.intents.execution import verifications
 from comity.node.intents.runs import held_run_updates
-from comity.node.intents.runs.held_run_updates import WAITED_FOR_S, withdraw_outdated_intents
+from comity.node.intents.runs.held_run_updates import REQUESTER_WAIT_S, withdraw_outdated_intents
 from comity.node.store.rows import Head
 from comity.protocol.serialization.identifiers import sha256
 from nodes import RunningNode, running, until
@@ -25,7 +25,7 @@ async def withdrawn(node: RunningNode) -> list[str]:
 def standing(node: RunningNode, intent: str) -> str:
     tracked = node.core.requester.get_tracked_intent(bytes.fromhex(intent))
     assert tracked is not None
-    return tracked.standing
+    return tracked.status
 
 
 async def test_an_intent_whose_input_has_a_newer_version_is_withdrawn(autojump_clock) -> None:
@@ -41,7 +41,7 @@ async def test_an_intent_whose_input_has_a_newer_version_is_withdrawn(autojump_c
         )
         held_run_updates.update_held_run(node.core, form, [(form.steps[0], held)])
         assert standing(node, asked.intent) == standing(node, held.intent) == "deferred"
-        autojump_clock.jump(WAITED_FOR_S)
+        autojump_clock.jump(REQUESTER_WAIT_S)
         # Somebody runs it again once it is approved.
         assert await withdrawn(node) == []
         late = await submit(node, world, step("pooled", "plain/a", run="run-3", code=sha256(b"late").hex()))
@@ -50,9 +50,9 @@ async def test_an_intent_whose_input_has_a_newer_version_is_withdrawn(autojump_c
         assert await withdrawn(node) == [asked.intent]
         assert standing(node, late.intent) == standing(node, held.intent) == "deferred"
         assert decisions.resolve_step_decision(node.core, bytes.fromhex(asked.intent)).causes == [
-            step_responses.WITHDRAWN
+            step_responses.WITHDRAWN_CAUSE
         ]
-        assert step_responses.WITHDRAWN.message == "the intent was revoked"
+        assert step_responses.WITHDRAWN_CAUSE.message == "the intent was revoked"
         assert await withdrawn(node) == []
 
 
@@ -63,7 +63,7 @@ async def test_an_intent_whose_place_is_taken_is_withdrawn(autojump_clock) -> No
         await until(lambda: len(node.service.get_connected_members()) == 3)
         await make(node, await submit(node, world, step("plain/a")), b"one")
         asked = await submit(node, world, step("pooled", "plain/a"))
-        autojump_clock.jump(WAITED_FOR_S)
+        autojump_clock.jump(REQUESTER_WAIT_S)
         assert await withdrawn(node) == []
         made = node.store.list_heads(f"{INSTITUTE}/plain/a")[0].actuation
         node.store.advance_head(Head(node.core.coalition, f"{INSTITUTE}/pooled", "", 1, made))
@@ -73,7 +73,7 @@ async def test_an_intent_whose_place_is_taken_is_withdrawn(autojump_clock) -> No
 async def test_an_intent_whose_credential_has_ended_is_withdrawn(autojump_clock) -> None:
     world = World()
     brief = world[INSTITUTE].credential(
-        "automation/brief", kind="automation", held_by="node/n1", not_after=START + 2 * WAITED_FOR_S
+        "automation/brief", kind="automation", held_by="node/n1", not_after=START + 2 * REQUESTER_WAIT_S
     )
     world.tell(brief)
     async with running(world) as nodes:
@@ -91,7 +91,7 @@ async def test_an_intent_whose_credential_has_ended_is_withdrawn(autojump_clock)
         stands = held_run_updates.poll_held_run_status(node.core, "run-1")
         assert stands is not None
         assert stands.standing == "waits"
-        autojump_clock.jump(2 * WAITED_FOR_S)
+        autojump_clock.jump(2 * REQUESTER_WAIT_S)
         # Its queue asks for it anew, under what is valid now.
         stands = held_run_updates.poll_held_run_status(node.core, "run-1")
         assert stands is not None

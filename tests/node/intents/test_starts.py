@@ -23,10 +23,10 @@ from comity.node.client import (
     StartResponse,
     StepResponse,
 )
-from comity.node.client.governance_schemas import EVERYBODY
-from comity.node.client.step_schemas import STARTED_TOGETHER_MAX
+from comity.node.client.governance_schemas import ALL_MEMBERS
+from comity.node.client.step_schemas import ADDITIONAL_PARTITIONS_MAX
 from comity.node.coalition import epoch_signing
-from comity.node.intents.execution.sidecars import ITEMS_REPEATED
+from comity.node.intents.execution.sidecars import INTENT_REPEAT_INTERVAL
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.exchange.sidecar import decode_sidecar
 from comity.protocol.serialization.envelope import decode_record
@@ -109,8 +109,8 @@ async def test_what_the_permit_does_not_list_is_not_begun(place: Path) -> None:
         answer = await asked(house)
         begun = await start(house, answer, DAYS[0], "2027-01-01", DAYS[1])
         assert begun.also == []
-        with pytest.raises(InvalidRequestError, match=f"at most {STARTED_TOGETHER_MAX}"):
-            await start(house, answer, DAYS[0], *["x"] * (STARTED_TOGETHER_MAX + 1))
+        with pytest.raises(InvalidRequestError, match=f"at most {ADDITIONAL_PARTITIONS_MAX}"):
+            await start(house, answer, DAYS[0], *["x"] * (ADDITIONAL_PARTITIONS_MAX + 1))
 
 
 async def test_versions_are_recorded_together_up_to_the_first_that_cannot_be(place: Path) -> None:
@@ -147,8 +147,8 @@ async def test_versions_are_recorded_together_up_to_the_first_that_cannot_be(pla
             lambda client: client.record_materialization(replace(forms[2], also=forms[3:]))
         )
         assert len(rest.also) == 1
-        many = replace(forms[0], also=forms[:1] * (STARTED_TOGETHER_MAX + 1))
-        with pytest.raises(InvalidRequestError, match=f"at most {STARTED_TOGETHER_MAX}"):
+        many = replace(forms[0], also=forms[:1] * (ADDITIONAL_PARTITIONS_MAX + 1))
+        with pytest.raises(InvalidRequestError, match=f"at most {ADDITIONAL_PARTITIONS_MAX}"):
             await house.ask(lambda client: client.record_materialization(many))
 
 
@@ -161,7 +161,7 @@ async def test_the_sidecars_of_many_partitions_do_not_repeat_the_intent_and_brin
         return "intent" in {decode_record(each).header.kind for each in records}
 
     homes = found(place, (NORTH,))
-    days = [f"day-{number:02}" for number in range(ITEMS_REPEATED + 1)]
+    days = [f"day-{number:02}" for number in range(INTENT_REPEAT_INTERVAL + 1)]
     digest = sha256(b"made").hex()
     async with inhabited(homes) as houses:
         house = houses[NORTH]
@@ -181,7 +181,7 @@ async def test_the_sidecars_of_many_partitions_do_not_repeat_the_intent_and_brin
             days[-1],
         ]
         # A copy for partners has all that vouches for it.
-        release = ReleaseRequest(made.also[0].actuation, EVERYBODY, copying=True)
+        release = ReleaseRequest(made.also[0].actuation, ALL_MEMBERS, copying=True)
         assert has_intent((await house.ask(lambda client: client.check_release(release))).sidecar)
     homes[NORTH].store.unlink()
     async with inhabited(homes) as houses:

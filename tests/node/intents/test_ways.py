@@ -27,7 +27,7 @@ from comity.node.client.step_schemas import (
     VerificationRequest,
 )
 from comity.node.core.heads import list_effective_heads
-from comity.node.core.intent_state import TERMS_KEPT_MAX, IntentState, decode_intent_state
+from comity.node.core.intent_state import REASONS_STORED_MAX, IntentState, decode_intent_state
 from comity.node.derived_state.step_responses import explain_execution_mode_choice
 from comity.node.intents.deciding import decisions
 from comity.node.intents.deciding.explanations import explain_step
@@ -40,8 +40,8 @@ from comity.node.views import intents_and_decisions
 from comity.node.views.invalidated_versions import list_own_invalidated_versions
 from comity.protocol.bodies.governance import Purpose
 from comity.protocol.decision_inputs.execution_modes import (
-    APART,
-    WAYS,
+    EXECUTION_MODES,
+    ISOLATED_ENVIRONMENTS,
     get_execution_mode,
     get_mode_environment,
     sort_modes_by_impact,
@@ -50,7 +50,7 @@ from comity.protocol.serialization.identifiers import sha256
 from nodes import RunningNode, running, still, until
 from world import FOUR, INSTITUTE, NORTH, RULES, SOUTH, World, policy_body
 
-REALMS = ("production", *sorted(APART))
+REALMS = ("production", *sorted(ISOLATED_ENVIRONMENTS))
 SERVED = ("staged", "isolated", "dry_run")
 """As somebody writes them, in no order."""
 
@@ -198,8 +198,8 @@ async def test_a_dry_run_promotes_nothing_and_is_on_the_record(autojump_clock) -
             passed=True,
         )
         said = materializations.record_discard(north.core, ended)
-        staged = north.core.holdings.get(bytes.fromhex(said.actuation))
-        verified = north.core.holdings.get(bytes.fromhex(said.verification))
+        staged = north.core.record_set.get(bytes.fromhex(said.actuation))
+        verified = north.core.record_set.get(bytes.fromhex(said.verification))
         assert staged is not None
         assert verified is not None
         assert (staged.header.outcome, staged.header.realm) == ("staged", "preview/dry_run")
@@ -220,16 +220,16 @@ async def test_what_is_made_apart_is_seen_there_alone(autojump_clock) -> None:
         assert head(north, a, "preview/sampled") == first
         # The next step in the same way reads what the first one made; in production nobody does.
         below = await asked(north, world, form("plain/b", "plain/a", run="i1"))
-        intent: Any = north.core.holdings.get(bytes.fromhex(below.intent))
+        intent: Any = north.core.record_set.get(bytes.fromhex(below.intent))
         assert intent.body.classes[0].inputs == (apart,)
         again = await made(north, await asked(north, world, form("plain/a", run="i2")), b"y")
         second = await staged(north, world, "s2", b"s2")
-        record: Any = north.core.holdings.get(second)
+        record: Any = north.core.record_set.get(second)
         assert (record.body.generation, record.body.previous) == (4, first)
         assert (head(north, a), head(north, a, "preview/isolated")) == (second, second)
         assert again != apart
         assert not [
-            r for node in nodes.values() for r in node.core.holdings.state.list_by_kind("misbehaviour")
+            r for node in nodes.values() for r in node.core.record_set.state.list_by_kind("misbehaviour")
         ]
 
 
@@ -242,7 +242,7 @@ async def test_a_step_reads_what_was_made_apart_also_where_its_purpose_has_other
         assert (below.outcome, below.way) == ("execute", "isolated")
         assert tried(below) == [("isolated", "execute", True), ("staged", "defer", False)]
         assert [cause.code for cause in below.ways[1].causes] == ["input_without_lineage"]
-        intent: Any = north.core.holdings.get(bytes.fromhex(below.intent))
+        intent: Any = north.core.record_set.get(bytes.fromhex(below.intent))
         assert intent.body.classes[0].inputs == (apart,)
         with pytest.raises(RequestRefusedError, match="no materialization record for"):
             await asked(north, world, form("plain/c", "plain/nothing"))
@@ -268,14 +268,14 @@ async def test_nobody_in_production_can_use_what_was_made_apart(autojump_clock) 
         north, south = nodes[NORTH], nodes[SOUTH]
         apart = await made(north, await asked(north, world, form("plain/a")))
         await south.service.fetch_head(f"{NORTH}/plain/a", "")
-        assert south.core.holdings.get(apart) is None, "it is told to nobody"
+        assert south.core.record_set.get(apart) is None, "it is told to nobody"
         await south.service.call(
-            lambda: south.core.admit_records(collect_verification_records(north.core.holdings, apart))
+            lambda: south.core.admit_records(collect_verification_records(north.core.record_set, apart))
         )
-        assert south.core.holdings.get(apart) is not None
+        assert south.core.record_set.get(apart) is not None
         assert head(south, f"{NORTH}/plain/a") is None
         tracked = world.decide(world[INSTITUTE].intent("plain/x", inputs=(apart,)))
-        assert tracked.standing != "permitted"
+        assert tracked.status != "permitted"
 
 
 @pytest.mark.slow
@@ -340,7 +340,7 @@ def test_rows_of_earlier_releases_are_read() -> None:
 @pytest.mark.parametrize("together", [False, True])
 @pytest.mark.parametrize("ticket", [b"", bytes(31) + b"x", b"x" + bytes(31)])
 def test_what_a_row_keeps_is_read_as_it_was_written(ticket: bytes, *, together: bool) -> None:
-    causes = [CodedReason("only_apart", {"n": 1}, "rule", "a sentence")] * (TERMS_KEPT_MAX + 1)
+    causes = [CodedReason("only_apart", {"n": 1}, "rule", "a sentence")] * (REASONS_STORED_MAX + 1)
     for ways in (
         [],
         [
@@ -355,7 +355,7 @@ def test_what_a_row_keeps_is_read_as_it_was_written(ticket: bytes, *, together: 
         assert [(each.way, each.outcome, each.chosen) for each in found.ways] == [
             (each.way, each.outcome, each.chosen) for each in ways
         ]
-        assert all(len(each.causes) <= TERMS_KEPT_MAX for each in found.ways)
+        assert all(len(each.causes) <= REASONS_STORED_MAX for each in found.ways)
 
 
 @pytest.mark.parametrize(
@@ -375,7 +375,7 @@ def test_what_a_row_keeps_is_read_as_it_was_written(ticket: bytes, *, together: 
 )
 def test_the_choice_has_its_reason(outcomes: list[Any], reason: str) -> None:
     """Of these the last is the one that is taken."""
-    ways = [ExecutionModePrediction(way, each) for way, each in zip(WAYS, outcomes, strict=False)]
+    ways = [ExecutionModePrediction(way, each) for way, each in zip(EXECUTION_MODES, outcomes, strict=False)]
     ways[-1:] = [dataclasses.replace(each, chosen=True) for each in ways[-1:]]
     assert reason in explain_execution_mode_choice(ways)
     assert bool(reason) == bool(explain_execution_mode_choice(ways))
@@ -427,15 +427,15 @@ async def test_a_step_that_can_work_in_no_way_that_serves_is_told_so(autojump_cl
 def test_of_several_policies_each_has_to_name_a_way() -> None:
     world = world_of("dry_run", "isolated", "staged")
     core = still(world, NORTH)
-    governance: Any = core.holdings.get_governance()
-    (one,) = governance.bundles
+    governance: Any = core.record_set.get_governance()
+    (one,) = governance.policies
     for ways, wanted in (
         (("staged", "isolated"), ("isolated", "staged")),
         ((), ("dry_run", "isolated", "staged")),
     ):
         policy = msgspec.structs.replace(one.policy, purposes=(Purpose("care", ways=ways),))
         both = (one, dataclasses.replace(one, policy=policy))
-        core.holdings._governance = dataclasses.replace(governance, bundles=both)
+        core.record_set._governance = dataclasses.replace(governance, policies=both)
         assert list_allowed_execution_modes(core, form("plain/a"), defaults(world, NORTH)) == wanted
 
 
@@ -447,19 +447,21 @@ def test_explaining_supposes_the_tier_of_a_governed_step_for_every_way() -> None
 
 
 @pytest.mark.slow
-@given(st.lists(st.sampled_from((*WAYS, "of_a_later_version"))))
+@given(st.lists(st.sampled_from((*EXECUTION_MODES, "of_a_later_version"))))
 def test_ways_have_one_order(named: list[str]) -> None:
     ordered = sort_modes_by_impact(named)
     assert ordered == sort_modes_by_impact(reversed(named))
-    assert set(ordered) == set(named) & set(WAYS)
-    assert [WAYS.index(way) for way in ordered] == sorted(WAYS.index(way) for way in ordered)
+    assert set(ordered) == set(named) & set(EXECUTION_MODES)
+    assert [EXECUTION_MODES.index(way) for way in ordered] == sorted(
+        EXECUTION_MODES.index(way) for way in ordered
+    )
 
 
 OUTCOMES: st.SearchStrategy[Any] = st.sampled_from(["execute", "restrict", "confirm", "defer", "refuse"])
 
 
 @pytest.mark.slow
-@given(st.lists(st.sampled_from(WAYS), min_size=1, unique=True), st.data())
+@given(st.lists(st.sampled_from(EXECUTION_MODES), min_size=1, unique=True), st.data())
 def test_the_choice_is_the_least_harmful_that_goes(ways: list[Any], data: st.DataObject) -> None:
     ordered = sort_modes_by_impact(ways)
     outcomes: dict[Any, ExecutionModePrediction] = {
@@ -472,7 +474,7 @@ def test_the_choice_is_the_least_harmful_that_goes(ways: list[Any], data: st.Dat
 
 
 def test_every_way_has_its_realm_and_back() -> None:
-    for way in WAYS:
+    for way in EXECUTION_MODES:
         realm = get_mode_environment(way)
         assert (realm is None) == (way == "staged")
         assert get_execution_mode(realm or "production") == way

@@ -9,7 +9,7 @@ import trio
 
 from comity.gossip.no_peers import NullTransport
 from comity.node.client import NodeClient
-from comity.node.client.local_node import OUTSIDE, LocalNode
+from comity.node.client.local_node import EXTERNAL_DOMAIN, LocalNode
 from comity.node.coalition.coalition_file import read_coalition_file
 from comity.node.local_node.project_rules import apply_project_policy
 from comity.node.node_dir.config import read_config
@@ -54,7 +54,7 @@ def test_the_rules_name_the_organization_and_cover_nothing_outside(node: LocalNo
     (policy,) = read_coalition_file(NodeDirectory(node.home).coalition).get_records_by_kind("policy")
     assert b"clinic.example/**" in policy.body_bytes
     assert b"*/**" not in policy.body_bytes.replace(b"clinic.example/**", b"")
-    assert OUTSIDE.encode() not in policy.body_bytes
+    assert EXTERNAL_DOMAIN.encode() not in policy.body_bytes
 
 
 def test_changed_rules_are_the_next_epoch_and_wrong_ones_change_nothing(node: LocalNode) -> None:

@@ -64,7 +64,7 @@ def test_a_backup_makes_a_home_that_can_start(made: tuple[NodeDirectory, Path], 
         == home.get_key_path("transport").read_bytes()
     )
     assert not NodeDirectory(place / "new").get_key_path("organization").exists()
-    assert NodeDirectory(place / "new").observed.read_bytes() == home.observed.read_bytes()
+    assert NodeDirectory(place / "new").audit_mode_file.read_bytes() == home.audit_mode_file.read_bytes()
     assert [path.name for path in place.iterdir()] == ["new"]
 
 

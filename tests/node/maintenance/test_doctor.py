@@ -20,7 +20,7 @@ from api_calls import equip, released, submit_record
 from audited import run
 from comity.node.api.http_server import open_socket
 from comity.node.client import NodeClient
-from comity.node.client.audit_mode_file import EVERYTHING, AuditModePatterns
+from comity.node.client.audit_mode_file import ALL_ASSETS_PATTERN, AuditModePatterns
 from comity.node.clock import DAY_S, SystemClock
 from comity.node.coalition.coalition_file import read_coalition_file, write_coalition_file
 from comity.node.maintenance import doctor_machine, doctor_node_dir
@@ -237,7 +237,7 @@ FAULTS: list[tuple[str, Callable[[NodeDirectory], object], str, str]] = [
     ("certificate", with_foreign_key("transport"), "for a different transport key", "comity coalition sign"),
     (
         "observation",
-        lambda home: home.observed.write_text("{}"),
+        lambda home: home.audit_mode_file.write_text("{}"),
         "is not a valid audit mode file",
         "rm ",
     ),
@@ -397,7 +397,7 @@ def test_an_organization_key_in_the_home_is_warned_of(home: NodeDirectory) -> No
 
 
 def test_assets_for_which_no_policy_is_enforced_are_named(home: NodeDirectory) -> None:
-    write_audit_mode_file(home, AuditModePatterns((EVERYTHING,)))
+    write_audit_mode_file(home, AuditModePatterns((ALL_ASSETS_PATTERN,)))
     found = the(looked(home), "observation")
     assert (found.verdict, found.command) == ("warning", "comity audit-mode report")
     assert "*/**" in found.sentence
@@ -442,19 +442,19 @@ def test_a_node_of_another_epoch_or_coalition(home: NodeDirectory) -> None:
     file = read_coalition_file(home.coalition)
     assert file.coalition is not None
     here = file.coalition.hex()
-    told = DoctorContext(home, SystemClock(), {}, file=file, answers=answers(coalition="ab" * 32))
+    told = DoctorContext(home, SystemClock(), {}, file=file, responses=answers(coalition="ab" * 32))
     assert next(iter(check_epoch(told))).verdict == "wrong"
-    told.answers = answers(coalition=here, epoch=1)
+    told.responses = answers(coalition=here, epoch=1)
     assert next(iter(check_epoch(told))).verdict == "warning"
-    told.answers = answers(coalition=here)
+    told.responses = answers(coalition=here)
     assert next(iter(check_epoch(told))).verdict == "wrong"
-    told.answers["coalition"]["epoch_id"] = file.epochs[-1].id.hex()
+    told.responses["coalition"]["epoch_id"] = file.epochs[-1].id.hex()
     assert next(iter(check_epoch(told))).verdict == "ok"
-    told.answers = answers(quorum_reachable=False, reachable=0)
+    told.responses = answers(quorum_reachable=False, reachable=0)
     assert next(iter(check_quorum(told))).verdict == "wrong"
-    told.answers = answers(quorum_reachable=False)
+    told.responses = answers(quorum_reachable=False)
     assert "some members' votes are not valid" in next(iter(check_quorum(told))).sentence
-    told.answers = answers(quorum_reachable=False, members=[])
+    told.responses = answers(quorum_reachable=False, members=[])
     assert "is not a member" in next(iter(check_quorum(told))).sentence
 
 
@@ -475,12 +475,12 @@ def test_the_commands_are_words_of_a_shell_whatever_the_folder_is_called(
 
 def test_members_that_decline_because_of_the_clock(home: NodeDirectory) -> None:
     now = int(time.time())
-    told = DoctorContext(home, ManualClock(now), {}, answers=answers(now=now))
+    told = DoctorContext(home, ManualClock(now), {}, responses=answers(now=now))
     assert next(iter(doctor_machine.check_clock(told))).verdict == "ok"
-    told.answers["waiting"] = [{"votes": {SOUTH: "clock", NORTH: "execute"}}]
+    told.responses["waiting"] = [{"votes": {SOUTH: "clock", NORTH: "execute"}}]
     finding = next(iter(doctor_machine.check_clock(told)))
     assert (finding.verdict, finding.sentence[: len(SOUTH)]) == ("warning", SOUTH)
-    told.answers = answers(now=now - 60)
+    told.responses = answers(now=now - 60)
     assert next(iter(doctor_machine.check_clock(told))).verdict == "wrong"
 
 
@@ -489,7 +489,11 @@ def test_a_slow_answer_is_no_wrong_clock(home: NodeDirectory, said: int, verdict
     """The node looked at its clock at some moment of the 30 seconds."""
     now = int(time.time())
     told = DoctorContext(
-        home, ManualClock(now + 30), {}, answers=answers(now=now + said), asked=(now, now + 30)
+        home,
+        ManualClock(now + 30),
+        {},
+        responses=answers(now=now + said),
+        status_request_times=(now, now + 30),
     )
     assert next(iter(doctor_machine.check_clock(told))).verdict == verdict
 

@@ -27,7 +27,7 @@ NOT_NAMED = {
 
 def finding(place: Path, **settings: str) -> tuple[str, str]:
     config = Config(member=NORTH, node=f"spiffe://{NORTH}/node/n1", **settings)
-    examined = DoctorContext(NodeDirectory(place), SystemClock(), {}, config=config, answers={"status": {}})
+    examined = DoctorContext(NodeDirectory(place), SystemClock(), {}, config=config, responses={"status": {}})
     (found,) = check_web_ui(examined)
     return found.verdict, found.sentence
 

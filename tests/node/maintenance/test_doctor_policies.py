@@ -26,7 +26,7 @@ def test_outdated_assets_are_named_with_what_to_do(place: Path, monkeypatch: pyt
     monkeypatch.setattr(NodeClient, "from_directory", lambda *_: node)
     home = found(place, SOLO)[NORTH]
     told = DoctorContext(
-        home, SystemClock(), {}, file=read_coalition_file(home.coalition), answers={"status": {}}
+        home, SystemClock(), {}, file=read_coalition_file(home.coalition), responses={"status": {}}
     )
     assert doctor_node.check_assets_under_old_policy in doctor_node.CHECKS
     made, copied = doctor_node.check_assets_under_old_policy(told)

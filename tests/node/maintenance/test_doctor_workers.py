@@ -19,7 +19,7 @@ from comity.node.clock import SystemClock
 from comity.node.maintenance.config_check import check_node_directory
 from comity.node.maintenance.doctor import run_doctor
 from comity.node.maintenance.doctor_findings import DoctorContext, DoctorFinding
-from comity.node.maintenance.doctor_workers import PROCESSES, check_user_separation, check_workers
+from comity.node.maintenance.doctor_workers import PROC_DIRECTORY, check_user_separation, check_workers
 from comity.node.node_dir.address import split_host_port
 from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -46,7 +46,7 @@ def settle(home: NodeDirectory, **settings: Any) -> None:
 
 
 def looked(home: NodeDirectory) -> dict[str, DoctorFinding]:
-    examined = DoctorContext(home, SystemClock(), {}, entered=True, config=read_config(home.config))
+    examined = DoctorContext(home, SystemClock(), {}, is_home_readable=True, config=read_config(home.config))
     return {finding.about: finding for finding in check_workers(examined)}
 
 
@@ -96,12 +96,12 @@ def dagster() -> Iterator[int]:
         process.communicate(b"\n")
 
 
-@pytest.mark.skipif(not (PROCESSES / "self").exists(), reason="it needs /proc")
+@pytest.mark.skipif(not (PROC_DIRECTORY / "self").exists(), reason="it needs /proc")
 def test_dagster_as_the_nodes_user_is_a_warning(
     home: NodeDirectory, dagster: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comity.node.maintenance.doctor_workers.SHOWN_MAX", 1_000)
-    (finding,) = check_user_separation(DoctorContext(home, SystemClock(), {}, entered=True))
+    monkeypatch.setattr("comity.node.maintenance.doctor_workers.PIDS_SHOWN_MAX", 1_000)
+    (finding,) = check_user_separation(DoctorContext(home, SystemClock(), {}, is_home_readable=True))
     assert finding.verdict == "warning"
     assert str(dagster) in finding.sentence
     assert os.getuid() == home.path.stat().st_uid

@@ -105,7 +105,7 @@ def holding(home: Path) -> set[str]:
 @pytest.fixture(scope="module")
 def used() -> Iterator[Used]:
     with studies() as here, pytest.MonkeyPatch.context() as patched:
-        patched.setattr("comity.node.periodic_tasks.FOLLOW_EVERY_S", 0.5)
+        patched.setattr("comity.node.periodic_tasks.REFRESH_INTERVAL_S", 0.5)
         north, institute = serving(here, NORTH), here.member(INSTITUTE)
         here.found("home", [north], policy({"*/**": "internal"}), RULES)
         here.found("study", [north, institute], IN_STUDY)

@@ -66,7 +66,7 @@ class Past:
     def bundles(self, core: CoalitionCore) -> list[bytes]:
         """The proofs of what has to stay: the newest version of each asset, and the version before."""
         kept = (*self.chained, *self.fresh[-2:])
-        return [export_bundle((made.id,), core.holdings).to_bytes() for made in kept]
+        return [export_bundle((made.id,), core.record_set).to_bytes() for made in kept]
 
     def plan(self, before: int = ALL) -> PruningPlan:
         with open_store(self.file) as store:
@@ -96,7 +96,7 @@ def test_who_used_a_version_stays_known_and_so_do_copies(past: Past) -> None:
         versions.append(north.actuate(permit_of(past.world, intent)))
     with closing(Store(past.file)) as store:
         core = still(past.world, NORTH, store)
-        old = core.holdings.get(past.fresh[1].id)
+        old = core.record_set.get(past.fresh[1].id)
         assert old is not None
         core.admit_records([sign_copy_record(north.node, old, SOUTH, START)], own=True)
         core.admit_records([record.record for record in north.holdings._execution.values()], own=True)
@@ -146,7 +146,7 @@ def test_standing_versions_keep_their_proofs_and_the_rest_goes(past: Past) -> No
             )
         # A slot is filled only once, also where nothing else is left of the version in it.
         first = past.fresh[0]
-        assert core.holdings.get_committed_version_ids((NORTH, f"{NORTH}/plain/fresh", "", 1)) == {first.id}
+        assert core.record_set.get_committed_version_ids((NORTH, f"{NORTH}/plain/fresh", "", 1)) == {first.id}
     assert past.plan().records == 0
 
 

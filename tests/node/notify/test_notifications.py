@@ -25,7 +25,7 @@ from comity.node.node_dir.keystore import create_key
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.notify.change_polling import ChangeWatcher
 from comity.node.notify.notifications import (
-    LOOK_AGAIN_S,
+    POLL_INTERVAL_S_MAX,
     REMEMBERED_MAX,
     IntentChangeDetector,
     NotificationSnapshot,
@@ -348,8 +348,8 @@ async def test_news_that_comes_during_a_look_ends_the_next_wait(
     watch = ChangeWatcher(Changing())
     before = watch.changed
     await watch._poll()
-    assert await watch.wait_for_change(LOOK_AGAIN_S, before)
-    assert not await watch.wait_for_change(LOOK_AGAIN_S, watch.changed)
+    assert await watch.wait_for_change(POLL_INTERVAL_S_MAX, before)
+    assert not await watch.wait_for_change(POLL_INTERVAL_S_MAX, watch.changed)
 
 
 @pytest.mark.slow

@@ -30,12 +30,12 @@ async def restart(
 
 
 def standing(node: RunningNode, intent: bytes) -> str:
-    record = node.core.holdings.get(intent)
+    record = node.core.record_set.get(intent)
     return get_intent_status(node.core, record) if record is not None else ""
 
 
 def news(node: RunningNode, teller: IntentChangeDetector) -> list[tuple[str, str, str]]:
-    found = teller.detect_changes(capture_snapshot(node.core, teller.reported_intents, teller.wrong))
+    found = teller.detect_changes(capture_snapshot(node.core, teller.reported_intents, teller.known_invalid))
     return [(each.event, each.row["intent"], each.row["standing"]) for each in found]
 
 
@@ -64,7 +64,7 @@ async def test_an_own_intent_that_ends_as_the_node_begins(
         for name in (SOUTH, BOARD):
             await nodes[name].stop()
         held = await submit(nodes[NORTH], world, step("plain/a"))
-        monkeypatch.setattr("comity.attestation.state_machines.requester.ASKS_PER_INTENT_MAX", 1)
+        monkeypatch.setattr("comity.attestation.state_machines.requester.VOTE_REQUESTS_PER_INTENT_MAX", 1)
         north, teller = await restart(nodes, NORTH, nursery)
         assert news(north, teller) == [("decided", held.intent, "expired")]
         nursery.cancel_scope.cancel()

@@ -250,7 +250,7 @@ async def test_a_refused_event_does_not_block_the_others(
 
 
 async def test_pruned_records_are_passed_over(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comity.node.notify.lineage_outbox.RECORDS_TOGETHER", 8)
+    monkeypatch.setattr("comity.node.notify.lineage_outbox.RECORD_BATCH_SIZE", 8)
     with receiver() as gone:
         homes = alone(place, gone.url)
     async with inhabited(homes) as houses:

@@ -29,13 +29,13 @@ def told(days: DailyDecisionCounter, core: CoalitionCore) -> list[tuple[int, int
 async def test_permits_for_a_part_are_counted_by_day(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(daily_decisions, "READ_MAX", 4)
+    monkeypatch.setattr(daily_decisions, "PERMITS_PER_REQUEST", 4)
     world = World()
     async with running(world) as nodes:
         north = nodes[NORTH]
         await submit(north, world, step("plain/a"))
         (first,) = north.store.find_by_kind("permit")
-        held: Any = north.core.holdings.get(first.id)
+        held: Any = north.core.record_set.get(first.id)
         part = replace(held.body, claims=(replace(held.body.claims[0], mode=OutcomeKind.RESTRICT),))
 
         def permit(body: Any, at: int) -> SignedRecord:

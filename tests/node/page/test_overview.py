@@ -29,7 +29,7 @@ def shown(first: OverviewBuilder, core: CoalitionCore, world: World, *members: s
 
 
 def test_the_first_page_says_what_records_show(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comity.node.views.outflow.PORTION", 2)
+    monkeypatch.setattr("comity.node.views.outflow.BATCH_SIZE", 2)
     monkeypatch.setattr("nodes.ENGINES", {ENGINE: Edition.THIRD})
     world, first = World(FOUR, edition=Edition.THIRD), OverviewBuilder()
     north, institute, core = world[NORTH], world[INSTITUTE], still(world, NORTH)

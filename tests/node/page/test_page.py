@@ -19,7 +19,7 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client import NotPermittedError, StartRequest
 from comity.node.node_dir.keystore import create_key
 from comity.node.signing.approvals_and_tickets import TicketOptions, sign_launch_ticket
-from comity.node.web_ui.sessions import HOUR_S, HOURS, SessionStore
+from comity.node.web_ui.sessions import DEFAULT_SESSION_HOURS, HOUR_S, SessionStore
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import Revocation
 from houses import DEADLINE_S, RunningHouse, found, hand_of, inhabited
@@ -462,11 +462,11 @@ async def test_a_page_without_tls_says_where_it_is_safe(screen, alone):
 async def test_a_session_ends_and_says_so(place, monkeypatch, screen):
     clock, init = ManualClock(0), SessionStore.__init__
     monkeypatch.setattr(SessionStore, "__init__", lambda self, _, **more: init(self, clock.monotonic, **more))
-    monkeypatch.setattr("comity.node.web_ui.events.BEAT_S", 0.2)
+    monkeypatch.setattr("comity.node.web_ui.events.HEARTBEAT_S", 0.2)
     async with pair(place) as houses:
         await enter(screen, houses[SOUTH])
         await screen.do(lambda page: page.locator("text=Nothing is waiting.").wait_for())
-        clock.advance(HOURS * HOUR_S)
+        clock.advance(DEFAULT_SESSION_HOURS * HOUR_S)
         await screen.do(lambda page: page.locator("h1", has_text="Signed out").wait_for())
         assert "comity page" in await screen.do(text_of("main"))
         assert await screen.do(lambda page: page.locator("nav").is_hidden())

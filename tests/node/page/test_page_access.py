@@ -20,15 +20,15 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.notify.change_polling import STREAMS_MAX, ChangeWatcher
-from comity.node.web_ui.access import BODY_BYTES_MAX, BODY_TIMEOUT_S, LOGIN
+from comity.node.web_ui.access import BODY_BYTES_MAX, BODY_TIMEOUT_S, LOGIN_PATH
 from comity.node.web_ui.app import CONNECTIONS_MAX
 from comity.node.web_ui.events import EventStream
 from comity.node.web_ui.sessions import (
-    CODE_S,
     CODES_MAX,
+    DEFAULT_SESSION_HOURS,
     HOUR_S,
-    HOURS,
     SESSIONS_MAX,
+    SIGN_IN_LINK_LIFETIME_S,
     SessionStore,
     WebUiRole,
 )
@@ -55,7 +55,7 @@ class Times:
         return f"secret {self.drawn}"
 
 
-def sessions(hours: int = HOURS) -> tuple[SessionStore, Times]:
+def sessions(hours: int = DEFAULT_SESSION_HOURS) -> tuple[SessionStore, Times]:
     times = Times()
     return SessionStore(times.clock, times.draw, hours), times
 
@@ -69,11 +69,11 @@ def test_a_code_lets_in_once_and_not_for_long() -> None:
     assert session.role == "operator"
     assert held.redeem_login_code(code) is None
     late = held.create_login_code("reader")
-    times.now += CODE_S
+    times.now += SIGN_IN_LINK_LIFETIME_S
     assert held.redeem_login_code(late) is None
 
 
-@pytest.mark.parametrize("hours", [HOURS, 7 * 24])
+@pytest.mark.parametrize("hours", [DEFAULT_SESSION_HOURS, 7 * 24])
 def test_a_session_needs_both_secrets_and_ends(hours: int) -> None:
     held, times = sessions(hours)
     session = held.redeem_login_code(held.create_login_code("reader"))
@@ -269,15 +269,15 @@ async def test_the_page_has_one_more_address_and_no_other(place: Path) -> None:
         here = Visitor(port)
         there = Visitor(port, headers={"Host": "comity.clinic-north.example", "Origin": public})
         # nginx names itself to the node if nobody tells it otherwise.
-        said = await off(lambda: there.ask("POST", LOGIN, {"code": code}, Host=f"127.0.0.1:{port}"))
+        said = await off(lambda: there.ask("POST", LOGIN_PATH, {"code": code}, Host=f"127.0.0.1:{port}"))
         assert (said[0], said[1]["code"]) == (403, "host_wrong")
         assert "proxy_set_header Host" in said[1]["hint"]
         for changes in ({"Host": "clinic-north.example"}, {"Host": "comity.clinic-north.example:8443"}):
             assert (await off(lambda c=changes: there.ask("GET", "/", **c)))[1]["code"] == "host_wrong"
         # The same name without TLS is another origin.
         unsafe = "http://comity.clinic-north.example"
-        assert await there.refusal("POST", LOGIN, {"code": code}, Origin=unsafe) == (403, "origin_wrong")
-        status, said, headers = await off(lambda: there.ask("POST", LOGIN, {"code": code}))
+        assert await there.refusal("POST", LOGIN_PATH, {"code": code}, Origin=unsafe) == (403, "origin_wrong")
+        status, said, headers = await off(lambda: there.ask("POST", LOGIN_PATH, {"code": code}))
         assert status == 200
         kept = headers["set-cookie"].split("; ")
         assert kept[0].startswith(f"__Host-comity_page_{port}=")
@@ -354,7 +354,7 @@ async def test_who_has_no_session_and_says_half_a_request_holds_up_nobody(alone)
     """Any program of this machine reaches the port."""
     visitor = await visit(alone)
     where = f"127.0.0.1:{visitor.port}"
-    for begin in (f"POST {LOGIN}", "GET /"):
+    for begin in (f"POST {LOGIN_PATH}", "GET /"):
         head = f"{begin} HTTP/1.1\r\nHost: {where}\r\nOrigin: http://{where}\r\nContent-Length: 9\r\n\r\n{{"
         half = [await trio.open_tcp_stream("127.0.0.1", visitor.port) for _ in range(CONNECTIONS_MAX + 16)]
         for stream in half:

@@ -27,12 +27,18 @@ from accessibility import faults
 from api_calls import equip
 from browser import Browsers
 from comity.node.client.problems import RequestRefusedError
-from comity.node.node_dir.config import GOOGLE, Config, read_config
+from comity.node.node_dir.config import GOOGLE_ISSUER, Config, read_config
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.oidc_client import ANSWER_BYTES_MAX, OidcProvider, ProviderError
+from comity.node.node_dir.oidc_client import RESPONSE_BYTES_MAX, OidcProvider, ProviderError
 from comity.node.node_dir.private_files import write_file
 from comity.node.web_ui.login_flow import THREADS_MAX, TICKET_S, OidcLoginFlow
-from comity.node.web_ui.sessions import HOUR_S, LOGINS_EACH_MAX, LOGINS_MAX, Session, SessionStore
+from comity.node.web_ui.sessions import (
+    HOUR_S,
+    PROVIDER_SESSIONS_MAX,
+    SESSIONS_PER_USER_MAX,
+    Session,
+    SessionStore,
+)
 from comity.protocol.errors import ConfigError
 from command_line import comity
 from houses import found, inhabited
@@ -132,7 +138,7 @@ def test_only_a_valid_id_token_logs_in(small: SmallProvider) -> None:
         ("sign", lambda claims: jwt.encode({"alg": "ES256", "kid": kid}, claims, new_key()), "BadSignature"),
         ("tokens", {"id_token": "no.token.here"}, "ID token is invalid"),
         ("tokens", {"id_token": None}, "did not return an ID token"),
-        ("tokens", {"more": "x" * ANSWER_BYTES_MAX}, "not a valid OpenID Connect response"),
+        ("tokens", {"more": "x" * RESPONSE_BYTES_MAX}, "not a valid OpenID Connect response"),
     ]
     for name, value, why in bad:
         with pytest.MonkeyPatch.context() as patch:
@@ -289,11 +295,11 @@ def test_logins_are_bounded_and_end_no_session_of_a_link() -> None:
         held.redeem_login_code(held.create_login_code("operator")),
         held.open_provider_session("ben", 2 * HOUR_S),
     )
-    own = [held.open_provider_session("anna", 1.0) for _ in range(LOGINS_EACH_MAX + 1)]
+    own = [held.open_provider_session("anna", 1.0) for _ in range(SESSIONS_PER_USER_MAX + 1)]
     assert [held.get_seconds_left(each) for each in (other, *own[:2])] == [HOUR_S, 0.0, 1.0]
     held.set_expiry(own[0], 1.0)
     assert not held.get_seconds_left(own[0])
-    for number in range(LOGINS_MAX):
+    for number in range(PROVIDER_SESSIONS_MAX):
         held.open_provider_session(str(number), 1.0)
     assert link is not None
     assert (held.get_seconds_left(other), held.get_seconds_left(link)) == (0.0, HOUR_S)
@@ -312,7 +318,7 @@ def test_logins_are_bounded_and_end_no_session_of_a_link() -> None:
         ({"login_issuer": "http://login.example"}, "use https"),
         ({"login_groups_claim": "email"}, "email addresses"),
         (
-            {"login_issuer": GOOGLE, "login_groups": (), "login_everybody": True},
+            {"login_issuer": GOOGLE_ISSUER, "login_groups": (), "login_everybody": True},
             "anyone with a Google account",
         ),
     ],
@@ -385,7 +391,7 @@ async def test_an_officer_logs_in_approves_and_is_disabled(
 ) -> None:
     """Behind the manual's nginx. The provider is another site, and states groups only in its user information."""
     mock_clock.rate = 1.0
-    monkeypatch.setattr("comity.node.web_ui.events.BEAT_S", 0.2)
+    monkeypatch.setattr("comity.node.web_ui.events.HEARTBEAT_S", 0.2)
     page_port, port = free_ports(2)
     server = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/operate.md").read_text(), re.DOTALL)[0]
     server = server.replace("8410", str(page_port)).replace("listen 443", f"listen 127.0.0.1:{port}")

@@ -108,11 +108,11 @@ async def test_a_reader_downloads_a_report_that_verifies(place: Path, screen, al
         assert not json.loads(archive.read("report/statement.json"))["question"].get("names")
     assert screen.errors == []
     # One report at a time, within its time, and only for a period.
-    monkeypatch.setattr(reports, "REPORT_S", 0.3)
+    monkeypatch.setattr(reports, "REPORT_TIMEOUT_S", 0.3)
     wrong = [{"since": "--names", "until": today}, {"since": today, "until": "2020-01-01"}]
     codes = await screen.do(lambda page: page.evaluate(ASK, [period, period, *wrong]))
     assert sorted(codes) == ["busy", "form_invalid", "form_invalid", "node_timeout"]
-    assert not (alone.home.path / reports.DRAFT).exists()
+    assert not (alone.home.path / reports.DRAFT_FOLDER).exists()
     assert await screen.do(lambda page: faults(page, PHONES)) == []
 
 

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from accessibility import faults
-from comity.node.audit.statement import LINES
+from comity.node.audit.statement import JSONL_FILE
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.notify.webhook import Webhook
 from command_line import comity
@@ -167,7 +167,7 @@ def test_commands_state_no_padding_and_no_failure(study, notifications, tmp_path
 
     north.comity("audit", "--out", tmp_path / "report", "--coalition", "home")
     comity("verify", tmp_path / "report")
-    rows = list(map(json.loads, (tmp_path / "report" / LINES).read_text().splitlines()))
+    rows = list(map(json.loads, (tmp_path / "report" / JSONL_FILE).read_text().splitlines()))
     assert {row["rows_made"] for row in rows if row["versions"]} == {None}
     assert any(
         f"requested permission to read {NORTH}/visits for pooled queries" in row["text"] for row in rows

@@ -21,9 +21,9 @@ from api_calls import approver, equip, submit_record
 from audited import run
 from browser import Browsers
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
-from comity.node.agents.result_rows import FRESH_S
+from comity.node.agents.result_rows import REQUEST_AGE_S_MAX
 from comity.node.client import NodeError, ReleaseRequest
-from comity.node.client.result_preview_schemas import LOOKED
+from comity.node.client.result_preview_schemas import PREVIEW_CLAIM
 from comity.node.node_dir.keystore import create_key
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.bodies.execution import Observation
@@ -119,7 +119,7 @@ async def clinic(place: Path, *data: str) -> AsyncGenerator[Clinic]:
 
 def request(author: SigningIdentity, result: Any, late_s: int = 0, **changes: Any) -> SignedRecord:
     body = {
-        "claim": LOOKED,
+        "claim": PREVIEW_CLAIM,
         "shown": bytes.fromhex(result["digest"]),
         "parameters": {"n": secrets.token_hex()},
     }
@@ -238,7 +238,7 @@ async def only_the_officer_gets_rows(here: Clinic, result: Any) -> None:
     )
     assert "not a request to preview" in await here.refusal(request(officer, result, claim="approval"))
     assert "does not match the version" in await here.refusal(request(officer, result, shown=bytes(32)))
-    assert "node's clock" in await here.refusal(request(officer, result, FRESH_S + 1))
+    assert "node's clock" in await here.refusal(request(officer, result, REQUEST_AGE_S_MAX + 1))
     with pytest.raises(NodeError, match="only when the rows are displayed"):
         await submit_record(north, good)
     assert (await here.type("uses", "visits", "--json")).json["looks"] == before

@@ -189,7 +189,9 @@ def test_only_the_askers_permitted_step_gets_an_answer(members, pooled, monkeypa
     with pytest.raises(NodeError, match="has no query with the ID"):
         pool_client.fetch_site_response(south.bridge, CollectRequest(question, NORTH))
     monkeypatch.setattr(
-        requester, "require_own_query", lambda core, name: core.holdings.get(bytes.fromhex(name), PooledQuery)
+        requester,
+        "require_own_query",
+        lambda core, name: core.record_set.get(bytes.fromhex(name), PooledQuery),
     )
     assert pool_client.fetch_site_response(south.bridge, CollectRequest(question, NORTH)).state == "declined"
 

@@ -118,7 +118,7 @@ def test_a_note_replaces_the_one_with_its_key(store: Store) -> None:
 def test_nothing_is_forgotten_behind_newer_intents(
     store: Store, work: Work, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comity.node.views.paging.LOOKED_AT_MAX", 3)
+    monkeypatch.setattr("comity.node.views.paging.SCANNED_MAX", 3)
     monkeypatch.setattr("comity.node.views.paging.LISTED_MAX", 2)
     north, core = work.world[NORTH], still(work.world, NORTH, store)
 
@@ -264,7 +264,7 @@ def test_a_damaged_note_stops_the_upgrade_and_changes_nothing(older: Path) -> No
 def test_an_upgrade_tells_the_log_and_systemd_of_its_progress(
     older: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comity.node.store.upgrade.TELL_EVERY_S", 0)
+    monkeypatch.setattr("comity.node.store.upgrade.PROGRESS_INTERVAL_S", 0)
     with short_folder() as place, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(place / "notify"))
         manager.settimeout(5)

@@ -47,7 +47,7 @@ def test_a_few_of_very_many_are_found_in_the_order_in_which_they_were_kept(store
     store.index_under_subject(b"longer than any id of a record", records[3].id)
     pages = [store.list_rows_by_subject(X, limit=2)]
     while pages[-1]:
-        pages.append(store.list_rows_by_subject(X, pages[-1][-1].place, 2))
+        pages.append(store.list_rows_by_subject(X, pages[-1][-1].row_number, 2))
     assert [len(page) for page in pages] == [2, 2, 1, 0]
     assert [found.id for page in pages for found in page] == [record.id for record in records]
     (found,) = store.list_rows_by_subject(b"longer than any id of a record")

@@ -32,7 +32,7 @@ from comity.node.store.rows import (
     WithheldRow,
     decode_withheld_row,
 )
-from comity.node.store.tables import SCHEMA
+from comity.node.store.tables import SCHEMA_VERSION
 from comity.protocol.errors import StoreError
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
@@ -138,13 +138,15 @@ def test_a_store_that_cannot_be_closed_in_order_holds_nothing_open(path: Path) -
     assert not [each for each in Path("/proc/self/fd").iterdir() if str(path) in os.path.realpath(each)]
 
 
-@pytest.mark.parametrize("damage", ["schema = '0'", f"schema = '{SCHEMA + 1}'"])
+@pytest.mark.parametrize("damage", ["schema = '0'", f"schema = '{SCHEMA_VERSION + 1}'"])
 def test_a_store_of_another_schema_is_left_alone(path: Path, damage: str) -> None:
     Store(path).close()
     value = damage.split("'")[1]
     sql(path, "UPDATE facts SET value = ? WHERE name = 'schema'", value)
     before = path.read_bytes()
-    with pytest.raises(StoreError, match=f"uses schema version {value}, .* supports only 1 to {SCHEMA}"):
+    with pytest.raises(
+        StoreError, match=f"uses schema version {value}, .* supports only 1 to {SCHEMA_VERSION}"
+    ):
         Store(path)
     assert path.read_bytes() == before
 

@@ -23,12 +23,12 @@ from comity.node.node_dir.config import LogFormat
 from comity.node.telemetry.instrumented_core import InstrumentedCore
 from comity.node.telemetry.log_catalog import EVENTS
 from comity.node.telemetry.log_lines import (
-    EVENT_LINES,
-    LEFT_OUT_MAX,
+    BUCKETS_MAX,
+    EVENT_BURST_LINES,
     LINE_BYTES_MAX,
+    OMITTED_NAMES_MAX,
+    PEER_BURST_LINES,
     PEER_LINE_EVERY_S,
-    PEER_LINES,
-    SEEN_MAX,
     TEXT_MAX,
     LogFileHandler,
     RateLimitFilter,
@@ -166,7 +166,7 @@ def test_no_line_is_longer_than_its_bound_and_says_what_it_lacks(
     assert [*line][:3] == ["at", "level", "event"]
     assert line["event"].startswith("page_unreadable")
     if left_out is None:
-        assert len(line["left_out"]) == LEFT_OUT_MAX + 1
+        assert len(line["left_out"]) == OMITTED_NAMES_MAX + 1
         assert re.fullmatch(r"and \d+ more", line["left_out"][-1])
     else:
         assert line["peer"] == PEER
@@ -293,15 +293,15 @@ def test_lines_about_one_peer_are_few_and_say_how_many_more_there_were() -> None
     seconds = 0.0
     bound = RateLimitFilter(lambda: seconds)
     written = [bound.filter(line("page_unreadable", peer="a", detail=str(i))) for i in range(1_000)]
-    assert written == [True] * PEER_LINES + [False] * (1_000 - PEER_LINES)
-    assert bound.dropped == 1_000 - PEER_LINES
+    assert written == [True] * PEER_BURST_LINES + [False] * (1_000 - PEER_BURST_LINES)
+    assert bound.dropped == 1_000 - PEER_BURST_LINES
     # Neither another peer nor another event pays for it.
     assert bound.filter(line("page_unreadable", peer="b"))
     assert bound.filter(line("peer_down", peer="a"))
     seconds = PEER_LINE_EVERY_S
     late = line("page_unreadable", peer="a")
     assert bound.filter(late)
-    assert late.msg == {"event": "page_unreadable", "peer": "a", "dropped": 1_000 - PEER_LINES}
+    assert late.msg == {"event": "page_unreadable", "peer": "a", "dropped": 1_000 - PEER_BURST_LINES}
     assert not bound.filter(line("page_unreadable", peer="a"))
 
 
@@ -313,19 +313,22 @@ def test_a_day_of_one_peers_garbage_is_about_a_line_a_minute() -> None:
     for second in range(0, 86_400, 10):
         seconds = float(second)
         written += bound.filter(line("stream_rules_broken", peer="a"))
-    assert written <= PEER_LINES + 1_440
+    assert written <= PEER_BURST_LINES + 1_440
 
 
 def test_lines_about_nobody_are_bounded_too() -> None:
     bound = RateLimitFilter(lambda: 0.0)
-    assert sum(bound.filter(line("request", path=f"/{i}")) for i in range(2 * EVENT_LINES)) == EVENT_LINES
+    assert (
+        sum(bound.filter(line("request", path=f"/{i}")) for i in range(2 * EVENT_BURST_LINES))
+        == EVENT_BURST_LINES
+    )
 
 
 def test_what_is_told_apart_is_bounded() -> None:
     bound = RateLimitFilter(lambda: 0.0)
-    for number in range(2 * SEEN_MAX):
+    for number in range(2 * BUCKETS_MAX):
         bound.filter(line("peer_up", peer=str(number)))
-    assert len(bound._seen) == SEEN_MAX
+    assert len(bound._buckets) == BUCKETS_MAX
 
 
 @pytest.mark.slow
@@ -357,5 +360,5 @@ async def test_a_member_that_asks_nonsense_without_end_does_not_fill_the_disk(
         dropped = count_dropped_lines()
     told = [json.loads(text) for text in lines.getvalue().splitlines()]
     assert {each["event"] for each in told} == {"ask_declined"}
-    assert len(told) == PEER_LINES
-    assert dropped == 500 - PEER_LINES
+    assert len(told) == PEER_BURST_LINES
+    assert dropped == 500 - PEER_BURST_LINES

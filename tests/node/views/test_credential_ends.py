@@ -25,7 +25,7 @@ class Issuer:
         self.world = World(FOUR)
         self.member = self.world[NORTH]
         self.core = still(self.world, NORTH)
-        own = [r for r in self.core.holdings.state.list_by_kind("credential") if r.member == NORTH]
+        own = [r for r in self.core.record_set.state.list_by_kind("credential") if r.member == NORTH]
         self.core.admit_records([self.member.revoke(record.id) for record in own])
 
     def issue(

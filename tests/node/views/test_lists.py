@@ -126,9 +126,9 @@ def test_decisions_are_chosen_by_the_class_that_their_assets_had() -> None:
     core.admit_records([policy, successor(world, START - 5, policies=(digest_of(anew),))])
     later = north.intent("patients", at=START - 2, run="run-3")
     core.admit_records([later])
-    governance = core.holdings.get_governance()
+    governance = core.record_set.get_governance()
     assert governance is not None
-    assert governance.bundles[0].policy == anew
+    assert governance.policies[0].policy == anew
 
     def runs(data_class: str) -> list[str]:
         return [row["run"] for row in api_listings.list_intents(core, ListFilter(data_class=data_class)).rows]

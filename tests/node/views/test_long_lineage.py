@@ -27,7 +27,7 @@ async def chain(node: RunningNode, world: World, count: int) -> list[bytes]:
     """One version that was made, and many that say to be made from the one before. Returns their ids."""
     await make(node, await submit(node, world, step("plain/a")), b"x")
     (head,) = node.store.list_heads(f"{NORTH}/plain/a")
-    first = node.core.holdings.get(head.actuation)
+    first = node.core.record_set.get(head.actuation)
     assert first is not None
     records = [first.record]
     for number in range(1, count):
@@ -61,23 +61,24 @@ async def test_a_lineage_of_thousands_is_shown_in_few_lines(autojump_clock: trio
         target = made[-1]
         # Others are answered between the parts in which it is read.
         parts = sum(1 for _ in ancestry.prefetch_dependencies(north.core, target))
-        assert parts == (GENERATIONS + 9) // ancestry.READ_AT_ONCE
+        assert parts == (GENERATIONS + 9) // ancestry.READ_BATCH_SIZE
         assert ancestry.find_missing_ancestors(north.core, target) == ()
         text = text_of(north.core, target)
-        assert text.count("  written ") == cli_lineage.NEAR_MAX
+        assert text.count("  written ") == cli_lineage.DETAILED_VERSIONS_MAX
         assert len(text) < 100_000
         assert max(map(len, text.splitlines())) < 200
-        far = ancestry.ANCESTORS_MAX - cli_lineage.NEAR_MAX
+        far = ancestry.ANCESTORS_MAX - cli_lineage.DETAILED_VERSIONS_MAX
         assert (
-            f"Showing the nearest {cli_lineage.NEAR_MAX} versions. To list the {far} further upstream" in text
+            f"Showing the nearest {cli_lineage.DETAILED_VERSIONS_MAX} versions. To list the {far} further upstream"
+            in text
         )
         assert f"  {NORTH}/plain/a: {far}, written " in text
         assert f"Not shown: {GENERATIONS - ancestry.ANCESTORS_MAX} versions further upstream." in text
         assert "reachable member" not in text
         assert "not stored on this node" not in text
         # Of a short one every version is shown, and nothing is said of more.
-        text = text_of(north.core, made[cli_lineage.NEAR_MAX - 1])
-        assert text.count("  written ") == cli_lineage.NEAR_MAX
+        text = text_of(north.core, made[cli_lineage.DETAILED_VERSIONS_MAX - 1])
+        assert text.count("  written ") == cli_lineage.DETAILED_VERSIONS_MAX
         assert "further upstream" not in text
 
 

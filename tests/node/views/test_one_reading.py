@@ -121,7 +121,7 @@ async def test_a_partition_is_read_by_its_own_claim(place: Path, services: list)
                 answer.intent, started.start, "blurred", "ab" * 32, 1, "text/csv", output.partition
             )
             version = bytes.fromhex((await house.ask(methodcaller("actuate", form))).actuation)
-            made = await services[0].call(partial(core.holdings.get, version))
+            made = await services[0].call(partial(core.record_set.get, version))
             terms = await services[0].call(partial(collect_version_obligations, core, made))
             obligations[output.partition] = [each.code for each in terms]
         assert obligations == {"with": ["coarser"], "without": []}

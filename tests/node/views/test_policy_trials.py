@@ -95,7 +95,7 @@ def test_every_decision_is_judged_once_and_a_lost_one_is_named() -> None:
     (lost,) = [each for page in pages for each in page.unjudged]
     assert lost.code == "records_missing"
     # Nothing of a draft stays.
-    assert core.holdings.get_governance() == still(world, NORTH).holdings.get_governance()
+    assert core.record_set.get_governance() == still(world, NORTH).record_set.get_governance()
 
 
 def test_a_step_that_a_draft_does_not_cover_would_have_been_ungoverned() -> None:

@@ -144,7 +144,7 @@ async def test_the_answer_names_what_no_record_tells(
     autojump: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Records are read in portions.
-    monkeypatch.setattr("comity.node.views.uses.PORTION", 2)
+    monkeypatch.setattr("comity.node.views.uses.BATCH_SIZE", 2)
     world = World(FOUR)
     async with running(world) as nodes:
         north = nodes[NORTH]

@@ -27,7 +27,7 @@ from comity.node.client import (
     StepMeasurement,
     VerificationRequest,
 )
-from comity.node.messages.reason_text import TO_RECOGNISE
+from comity.node.messages.reason_text import UNAPPROVED_CODE_REMEDY
 from comity.protocol.serialization.identifiers import sha256
 from command_line import Said, comity
 from houses import RunningHouse, found, inhabited
@@ -230,7 +230,7 @@ async def test_a_context_that_nobody_recognises_is_told_apart(place: Path) -> No
         answer = await submit(house, step("guarded", context=CONTEXT, wait_s=0.0))
         (row,) = await house.ask(lambda client: client.list_waiting_intents(), "reader")
         # The step was measured, so `govern(defs)` is no advice.
-        assert [each["deed"] for each in row["needs"]] == [TO_RECOGNISE]
+        assert [each["deed"] for each in row["needs"]] == [UNAPPROVED_CODE_REMEDY]
         text = (await asked(house, answer.intent)).output
         assert "No publisher recognizes this code. Run it in a preview" in text
         assert "govern(defs)" not in text

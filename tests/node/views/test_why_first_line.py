@@ -162,7 +162,7 @@ async def test_outcomes_without_a_new_version(place: Path) -> None:
 
 
 def test_an_absent_column_may_be_among_those_that_a_record_only_counts():
-    verdict = AssetSummary("orders", "orders", AssetState.WRITTEN, columns=("days",), unnamed=2)
+    verdict = AssetSummary("orders", "orders", AssetState.WRITTEN, columns=("days",), unnamed_count=2)
     assert "one of the withheld columns whose names are not recorded" in _format_column_summary(
         verdict, "email"
     )

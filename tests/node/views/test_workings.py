@@ -128,7 +128,7 @@ async def test_approvals_that_count_and_that_do_not(autojump_clock, world, nodes
     for node in nodes.values():
         node.core.admit_records([officer, own])
     answer = await submit(north, world, step("pooled"))
-    intent = north.core.holdings.get(bytes.fromhex(answer.intent))
+    intent = north.core.record_set.get(bytes.fromhex(answer.intent))
     assert intent is not None
     approval = world[SOUTH].approve("officer/1", intent.record)
     useless = world[NORTH].approve("officer/2", intent.record)
@@ -147,7 +147,7 @@ async def test_the_working_shows_judging_without_and_with_what_speaks_against(au
     credential = world[NORTH].credentials["automation/main"][1]
     revocation = world[NORTH].revoke(credential.id)
     # Into its holdings alone, so that it does not travel before the ask does.
-    board.core.holdings.admit([revocation])
+    board.core.record_set.admit([revocation])
     answer = await submit(nodes[NORTH], world, step("plain/a"))
     assert answer.outcome == "execute"
     # Three votes decide; this one may come after.
@@ -173,7 +173,7 @@ async def test_the_working_shows_judging_without_and_with_what_speaks_against(au
 async def test_vote_that_no_judgement_gives_is_shown_to_differ(autojump_clock, world, north):
     answer = await submit(north, world, step("plain/a"))
     (said,) = working(north, answer.permit)
-    honest = north.core.holdings.get(bytes.fromhex(said["votes"][0]["vote"]))
+    honest = north.core.record_set.get(bytes.fromhex(said["votes"][0]["vote"]))
     assert honest is not None
     assert isinstance(honest.body, Vote)
     (judgement,) = honest.body.judgements
@@ -182,7 +182,7 @@ async def test_vote_that_no_judgement_gives_is_shown_to_differ(autojump_clock, w
     )
     liar = world[INSTITUTE].node
     wrong = liar.write("vote", body, honest.header.at, subject=honest.header.subject)
-    north.core.holdings.admit([wrong])
+    north.core.record_set.admit([wrong])
     (shown,) = working(north, wrong.id.hex())
     assert (shown["votes"][0]["equal"], shown["votes"][0]["differs"]) == (False, ["judgements"])
     # What comes out here is shown, not what was signed.
@@ -192,7 +192,7 @@ async def test_vote_that_no_judgement_gives_is_shown_to_differ(autojump_clock, w
 @pytest.mark.slow
 async def test_another_engines_vote_is_said_to_be_one(autojump_clock, world, north):
     answer = await submit(north, world, step("plain/a"))
-    north.core.holdings.engines = {sha256(b"another engine"): Edition.SECOND}
+    north.core.record_set.engines = {sha256(b"another engine"): Edition.SECOND}
     (shown,) = working(north, answer.permit)
     assert all(row["differs"] == ["engine"] for row in shown["votes"])
 

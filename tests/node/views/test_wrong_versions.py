@@ -29,7 +29,9 @@ async def test_who_made_something_is_told_what_became_of_it_and_what_to_do(autoj
 
         def news(node: RunningNode) -> list[tuple[str, Any]]:
             teller = tellers[node.name]
-            found = teller.detect_changes(capture_snapshot(node.core, teller.reported_intents, teller.wrong))
+            found = teller.detect_changes(
+                capture_snapshot(node.core, teller.reported_intents, teller.known_invalid)
+            )
             return [(each.event, each.row["version"]) for each in found if "version" in each.row]
 
         assert [news(node) for node in nodes.values()] == [[], [], [], []]
@@ -66,7 +68,7 @@ async def test_who_made_something_is_told_what_became_of_it_and_what_to_do(autoj
         assert [(each.state, each.newest) for each in list_own_invalidated_versions(north.core)] == [
             ("rolled_back", False)
         ]
-        made: Any = north.core.holdings.get(second)
+        made: Any = north.core.record_set.get(second)
         anew: Any = describe_invalidated_version(north.core, made)
         assert (anew["stands"]["generation"], anew["deed"]) == (
             3,
@@ -101,7 +103,7 @@ async def mark(
 ) -> bytes:
     """Have a node say that what a version was made from was found wrong, or another thing."""
     body = Observation(salt=NO_SALT, claim="ancestor_failed", parameters={"input": "00", **words})
-    at, author = node.core.clock.now() + later, node.core.identity.author
+    at, author = node.core.clock.now() + later, node.core.identity.signing_identity
     record = author.create_record("observation", body, at, subject=(version,), outcome=outcome)
     await node.service.call(lambda: node.core.publish([record]))
     return record.id
@@ -122,13 +124,13 @@ async def test_a_mark_that_does_not_count_or_was_taken_back_is_told_to_nobody(au
 
 async def test_who_has_no_say_hides_no_mark(autojump_clock, monkeypatch: pytest.MonkeyPatch) -> None:
     """Neither by speaking against the mark, nor by more marks than anybody looks at."""
-    monkeypatch.setattr(invalidated_versions, "LOOKED_AT_MAX", 4)
+    monkeypatch.setattr(invalidated_versions, "REPORTS_EXAMINED_MAX", 4)
     world = World(FOUR)
     async with running(world) as nodes:
         north, south = nodes[NORTH], nodes[SOUTH]
         a = await make(north, world, "plain/a")
         own = await mark(north, a)
-        await until(lambda: own in south.core.holdings.state)
+        await until(lambda: own in south.core.record_set.state)
         await until_held(north, await mark(south, own))
         assert [each.state for each in list_own_invalidated_versions(north.core)] == ["marked"]
         for number in range(5):
@@ -137,7 +139,7 @@ async def test_who_has_no_say_hides_no_mark(autojump_clock, monkeypatch: pytest.
 
 
 async def test_praise_pushes_out_nothing_that_counts(autojump_clock, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(version_reports, "SAID_MAX", 2)
+    monkeypatch.setattr(version_reports, "REPORTS_MAX", 2)
     world = World(FOUR)
     async with running(world) as nodes:
         north = nodes[NORTH]
@@ -150,4 +152,4 @@ async def test_praise_pushes_out_nothing_that_counts(autojump_clock, monkeypatch
 
 
 async def until_held(node: RunningNode, record: bytes) -> None:
-    await until(lambda: record in node.core.holdings.state)
+    await until(lambda: record in node.core.record_set.state)

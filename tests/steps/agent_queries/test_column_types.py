@@ -20,7 +20,7 @@ from comity.node.client import CodedReason, PermittedOutput, ReadResponse
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.runner_pipe import ExtractTableSpec
 from comity.steps.agent_queries.column_types import ExtractTypeConverter, read_query_result
-from comity.steps.agent_queries.sandbox import RESULT, Sandbox
+from comity.steps.agent_queries.sandbox import RESULT_FILE, Sandbox
 from comity.steps.agent_queries.sources import PartitionLookup, create_sources, load_table_from_file
 from comity.steps.enforcement.restriction import restrict_table
 from comity.steps.storage.content_digest import compute_content_digest
@@ -65,7 +65,9 @@ class Extract:
 
     def made(self, sql: str) -> pa.Table:
         self.answer(sql, keep=True)
-        return restrict_table(read_query_result(ParquetTable((self.folder / RESULT).read_bytes())), ALL).table
+        return restrict_table(
+            read_query_result(ParquetTable((self.folder / RESULT_FILE).read_bytes())), ALL
+        ).table
 
 
 def stored(value: object) -> ParquetTable:

@@ -23,7 +23,7 @@ import pytest
 from dbt_common.exceptions import DbtRuntimeError
 
 from comity.node.client import CodedReason, PermittedOutput
-from comity.node.client.permit_values import LISTED_BYTES, FilterListValues, PermitValues
+from comity.node.client.permit_values import LIST_HASH_BYTES, FilterListValues, PermitValues
 from comity.node.data_subjects.subject_index import hash_subject
 from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.steps.dbt import relation_content
@@ -71,7 +71,7 @@ COLUMNS: dict[str, tuple[str, Any, list[Any], list[Any]]] = {
 }
 """For each column: its type in SQL and in Arrow, its values, and the obligations that fit."""
 LISTED = b"".join(
-    hash_subject(b"list", each)[:LISTED_BYTES] for each in ("ab", "4711", "1", UUIDS[0], "1984-03-12")
+    hash_subject(b"list", each)[:LIST_HASH_BYTES] for each in ("ab", "4711", "1", UUIDS[0], "1984-03-12")
 )
 VALUES = PermitValues({"own": b"o" * 32, "shared": b"s" * 32}, {"them": FilterListValues(b"list", LISTED)})
 
@@ -182,7 +182,7 @@ def test_every_way_gives_the_same_table(
     databases: dict[str, Database], monkeypatch: pytest.MonkeyPatch, *, thorough: bool
 ) -> None:
     """An ordinary run skips an example with several rows if each obligation has met its column before."""
-    monkeypatch.setattr(batches, "LARGE_BYTES", 1)
+    monkeypatch.setattr(batches, "LARGE_TABLE_BYTES", 1)
     monkeypatch.setattr(batches, "BATCH_ROWS", 7)
     seen, covered = Counter[str](), set[str]()
     for seed in range(EXAMPLES):
@@ -362,7 +362,7 @@ def test_a_large_model_has_the_digest_of_its_engine(
     for count in (3, 4):
         database.run(f"drop table if exists built; create table built as {rows.format(count)}")
         with engine.open_transaction(writes=False):
-            found.append(relation_content.measure_relation(engine, "built", hashes=True))
+            found.append(relation_content.measure_relation(engine, "built", should_hash=True))
     small, large = found
     assert small == compute_content_digest(pa.table({"a": ["a" * 100] * 3}))
     assert (large.rows, large.bound_by, is_engine_table(large.media_type)) == (4, "table", True)

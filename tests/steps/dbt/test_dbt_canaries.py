@@ -29,7 +29,7 @@ def test_this_dbt_has_every_name_with_its_parameters() -> None:
 def test_another_dbt_is_named_with_the_versions_that_fit(
     use: str, problem: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(internals.NEEDED, "dbt.task.run", (use,))
+    monkeypatch.setitem(internals.REQUIRED_DBT_APIS, "dbt.task.run", (use,))
     with pytest.raises(ConfigError) as refused:
         internals.require_supported_dbt()
     said = str(refused.to_json)

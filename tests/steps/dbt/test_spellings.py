@@ -91,7 +91,7 @@ def staying(code: str, values: PermitValues, ids: list[str]) -> list[str]:
 def test_a_listed_id_is_left_out_in_each_spelling(tmp_path: Path, place_in_row: int) -> None:
     entries = [row[place_in_row % len(row)] for row in SPELLINGS]
     home, digest = indexed(tmp_path, entries)
-    values = PermitValues(lists={"them": load_filter_list_values(home, digest, in_any_spelling=True)})
+    values = PermitValues(lists={"them": load_filter_list_values(home, digest, match_any_spelling=True)})
     ids = [each for row in SPELLINGS for each in row]
     assert staying("without_listed", values, [*ids, *OTHERS]) == OTHERS
     exact = set(map(canonicalize_subject, entries))
@@ -105,10 +105,10 @@ def test_a_listed_id_is_left_out_in_each_spelling(tmp_path: Path, place_in_row: 
 def test_a_list_of_an_earlier_release_has_to_be_made_again(tmp_path: Path) -> None:
     home, digest = indexed(tmp_path, ["4712"], is_old=True)
     with pytest.raises(ConfigError, match="created by an earlier version of Comity"):
-        load_filter_list_values(home, digest, in_any_spelling=True)
-    assert load_filter_list_values(home, digest, in_any_spelling=False).hashes
+        load_filter_list_values(home, digest, match_any_spelling=True)
+    assert load_filter_list_values(home, digest, match_any_spelling=False).hashes
     assert search_subject_index(home, digest, "4712") == ("id", True)
-    assert not load_filter_list_values(*indexed(tmp_path, [], is_old=True), in_any_spelling=True).hashes
+    assert not load_filter_list_values(*indexed(tmp_path, [], is_old=True), match_any_spelling=True).hashes
 
 
 def test_an_enum_keeps_no_name_of_a_row_that_is_left_out() -> None:

@@ -10,7 +10,7 @@ import pytest
 
 import comity
 from comity.node.client import CodedReason, PermittedOutput
-from comity.node.client.permit_values import LISTED_BYTES, FilterListValues, PermitValues
+from comity.node.client.permit_values import LIST_HASH_BYTES, FilterListValues, PermitValues
 from comity.node.data_subjects.subject_index import hash_subject
 from comity.steps.engines.connections import connect_engine, list_engine_classes, open_table
 from comity.steps.engines.contents import measure_for_verification, measure_rows
@@ -27,7 +27,7 @@ WHOLE = PermittedOutput("north/export", "", "execute", [], all_columns=True)
 NO_EMAIL = PermittedOutput("north/export", "", "restrict", ["id"], all_columns=False)
 PEOPLE = "select * from (values (1, 'ada@mail.example'), (2, 'bo@mail.example')) as given (id, email)"
 KEY, LIST_KEY = b"the key for pseudonyms, 32 bytes", b"the key of the list"
-ENTRY = hash_subject(LIST_KEY, "2")[:LISTED_BYTES]
+ENTRY = hash_subject(LIST_KEY, "2")[:LIST_HASH_BYTES]
 OBLIGED = replace(
     WHOLE,
     mode="restrict",

@@ -362,7 +362,7 @@ def test_json_of_a_relation_or_a_written_table_is_nested_too(tmp_path):
         connection.execute("create table made as select json('{}') as id")
         for keeps_class in (False, True):
             with pytest.raises(UnwritableError, match="Column 'id' contains nested fields"):
-                restrict_table(connection.sql("from made"), only("id"), keeps_class=keeps_class)
+                restrict_table(connection.sql("from made"), only("id"), preserve_type=keeps_class)
     with pytest.raises(UnwritableError, match="Column 'id' contains nested fields"):
         DuckDBStorage(tmp_path / "own.duckdb").import_written_table(
             WrittenTable(tmp_path / "written.duckdb", "made"), only("id")

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pytest
 
 from comity.node.client import CodedReason, PermittedOutput
-from comity.node.client.permit_values import LISTED_BYTES, FilterListValues, PermitValues
+from comity.node.client.permit_values import LIST_HASH_BYTES, FilterListValues, PermitValues
 from comity.node.data_subjects.subject_index import hash_subject
 from comity.protocol.decision_inputs.column_classes import compute_column_key
 from comity.protocol.decision_inputs.masked_columns import MaskedColumn, UpstreamMasking
@@ -69,7 +69,7 @@ COLUMNS: dict[str, tuple[str, Any, list[Any], list[Any]]] = {
 
 Some names are those that Comity's own statements use.
 """
-LISTED = b"".join(hash_subject(b"list", each)[:LISTED_BYTES] for each in ("ab", "4711", "1", "1984-03-12"))
+LISTED = b"".join(hash_subject(b"list", each)[:LIST_HASH_BYTES] for each in ("ab", "4711", "1", "1984-03-12"))
 
 
 def example(seed: int) -> tuple[pa.Table, PermittedOutput]:
@@ -121,7 +121,7 @@ def query_of(table: pa.Table, warehouse, kinds=None) -> str:
         columns = []
         for number, name in enumerate(table.column_names):
             kind = kinds[name] if kinds else COLUMNS[name][0]
-            value = f"cast(c{number} as {engine.types.get(kind, kind)})"
+            value = f"cast(c{number} as {engine.widest_types.get(kind, kind)})"
             if name == "any_case":
                 value = ENGINES[warehouse.dialect].any_case.replace("{0}", value)
             columns.append(f"{value} as {engine.quote_identifier(engine.resolve_unquoted_name(name))}")
@@ -260,5 +260,5 @@ def test_the_query_of_a_view_needs_no_temporary_table(warehouse):
     permit = PermittedOutput(ASSET, "", "restrict", list(CHAIN), all_columns=True, obligations=terms)
     rows = f"({query_of(table, warehouse)})"
     with connect_engine(warehouse.connection, "the test") as engine, engine.open_transaction(writes=False):
-        query = restrict_query(engine, rows, permit, lasts=True).build_select()
+        query = restrict_query(engine, rows, permit, for_view=True).build_select()
     assert counted(warehouse.run(query)) == in_memory(table, permit)[1]

@@ -82,7 +82,7 @@ def test_a_folder_is_listed_again_only_if_it_has_changed(
     reads.clear()
     find_code_files(tmp_path, ())
     assert str(tmp_path) in reads, "a change within the same tick of the clock would not show"
-    monkeypatch.setattr(walk, "_SETTLED_NS", -1)
+    monkeypatch.setattr(walk, "_CACHEABLE_AGE_NS", -1)
     find_code_files(tmp_path, ())
     before = (tmp_path / "e2e").stat().st_ctime_ns
     while (tmp_path / "e2e").stat().st_ctime_ns == before:
@@ -125,5 +125,5 @@ def test_a_loaded_module_counts_even_among_data(
     assert code.files == len(CODE)
     monkeypatch.setitem(sys.modules, "hidden", ModuleType("hidden"))
     sys.modules["hidden"].__file__ = str(tmp_path / name)
-    assert code.find_changed_file(ran=True) == name
-    assert measure_code(tmp_path).whole[1] == len(CODE) + 1
+    assert code.find_changed_file(after_run=True) == name
+    assert measure_code(tmp_path).all_files_summary[1] == len(CODE) + 1

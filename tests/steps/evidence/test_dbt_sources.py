@@ -11,7 +11,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.dbt.governed_models import PermitEnforcer
 from comity.steps.dbt.plan import DbtPlan
 from comity.steps.evidence.dbt_sources import DbtSources
-from comity.steps.evidence.measurement import COARSE_NS, is_changed_since
+from comity.steps.evidence.measurement import FILE_CLOCK_LAG_NS, is_changed_since
 from comity.steps.evidence.sources import build_sources_spec
 from comity.steps.evidence.sources_for_review import find_asset_sources
 from waiting import Wait
@@ -125,8 +125,8 @@ def test_names_are_those_of_dagster_and_a_source_that_lacks_a_file_is_not_given(
 def test_a_reviewer_finds_each_model_with_the_op_that_runs_it(tmp_path: Path) -> None:
     lists = lists_in(tmp_path / "study", FILES | {"../definitions.py": DEFINITIONS})
     (found,) = find_asset_sources(tmp_path, ["marts/**"])
-    assert (found.assets, found.lists[1:]) == (("marts/stays",), lists["stays"])
-    assert list(found.lists[0]) == ["definitions.py"]
+    assert (found.assets, found.file_lists[1:]) == (("marts/stays",), lists["stays"])
+    assert list(found.file_lists[0]) == ["definitions.py"]
     (renamed,) = find_asset_sources(tmp_path, ["other/name"], [tmp_path / found.entry])
     assert renamed.digest == found.digest
     # The models of installed packages have one more source.
@@ -139,7 +139,7 @@ def test_dbt_runs_nothing_if_it_has_parsed_other_files(tmp_path: Path) -> None:
         DbtPlan({}, [], str(tmp_path / "results"), sources=build_sources_spec({"a": lists["stays"]})),
         Wait(20.0),
     )
-    while is_changed_since(str(root / "target/run/stays.sql"), time.time_ns() - COARSE_NS):
+    while is_changed_since(str(root / "target/run/stays.sql"), time.time_ns() - FILE_CLOCK_LAG_NS):
         wait.pause()
     assert PermitEnforcer(plan).check_parsed_project(str(root), GRAPH, [("study", "macros/one.sql")]) == ""
     assert "macros/gone.sql was added" in PermitEnforcer(plan).check_parsed_project(

@@ -13,7 +13,7 @@ import pytest
 import made_evidence
 from comity.attestation.evidence.verdict import VerifierContext
 from comity.attestation.evidence.verifying import verify_evidence
-from comity.protocol.decision_inputs.evidence import QUOTED_BYTES_MAX
+from comity.protocol.decision_inputs.evidence import HARDWARE_EVIDENCE_BYTES_MAX
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence import devices
 from comity.steps.evidence.devices import ConfigfsTsmDevice, ProgramDevice, parse_attester
@@ -114,7 +114,7 @@ def test_the_log_loses_its_padding_and_nothing_else(kernel, padding):
         (log_of(4).ljust(262_144, padding), log_of(4)),
         (log_of(4), log_of(4)),
         (log_of(4)[:-1], b""),
-        (log_of(QUOTED_BYTES_MAX - 2000), b""),
+        (log_of(HARDWARE_EVIDENCE_BYTES_MAX - 2000), b""),
         (b"junk", b""),
     ):
         kernel.log.write_bytes(written)
@@ -127,7 +127,7 @@ def test_the_log_loses_its_padding_and_nothing_else(kernel, padding):
         ({"provider": b"tdx_guest\n"}, "unexpected provider 'tdx_guest'"),
         ({"generation": b"2\n"}, "Another process wrote"),
         ({"outblob": b""}, "is empty"),
-        ({"outblob": bytes(QUOTED_BYTES_MAX)}, "exceeds 65536 bytes"),
+        ({"outblob": bytes(HARDWARE_EVIDENCE_BYTES_MAX)}, "exceeds 65536 bytes"),
     ],
 )
 def test_a_wrong_answer_of_the_kernel_is_explained(kernel, files, said):
@@ -162,7 +162,7 @@ def test_a_program_gets_the_nonce_and_prints_the_evidence(tmp_path):
     ],
 )
 def test_a_failing_program_is_explained(tmp_path, monkeypatch, script, said):
-    monkeypatch.setattr(devices, "PROGRAM_S", 0.2 if "time" in said else 30)
+    monkeypatch.setattr(devices, "PROGRAM_TIMEOUT_S", 0.2 if "time" in said else 30)
     with pytest.raises(ConfigError, match=said):
         program(tmp_path, script).generate_quote(NONCE)
 
@@ -174,7 +174,7 @@ def test_a_missing_program_is_named(tmp_path):
 
 @pytest.mark.slow
 def test_a_slow_program_ends_with_its_children(tmp_path, monkeypatch):
-    monkeypatch.setattr(devices, "PROGRAM_S", 0.3)
+    monkeypatch.setattr(devices, "PROGRAM_TIMEOUT_S", 0.3)
     os.mkfifo(tmp_path / "pipe")
     held = os.open(tmp_path / "pipe", os.O_RDONLY | os.O_NONBLOCK)
     with pytest.raises(ConfigError, match="timed out"):

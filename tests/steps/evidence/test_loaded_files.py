@@ -40,7 +40,7 @@ def install(site: Path, name: str, text: str) -> Path:
 
 def wait_past(written_ns: int) -> None:
     """A file that was written a moment before the work counts as touched."""
-    eventually(lambda: time.time_ns() - written_ns > measurement.COARSE_NS)
+    eventually(lambda: time.time_ns() - written_ns > measurement.FILE_CLOCK_LAG_NS)
 
 
 @pytest.fixture
@@ -178,8 +178,8 @@ def test_a_package_that_was_edited_in_place_is_another_measurement(tmp_path: Pat
 @pytest.fixture
 def step_of_a_run(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> DistributionsMeasurement:
     """The measurement of a run's process. This process is then like a new one, which has its environment."""
-    monkeypatch.setenv(measurement.MEASURED_VARIABLE, "")
-    monkeypatch.setattr(measurement, "_taken_over", [])
+    monkeypatch.setenv(measurement.MEASUREMENT_VARIABLE, "")
+    monkeypatch.setattr(measurement, "_inherited_measurement", [])
     # Only the files of this test: other processes may touch those of the environment, by linking to them.
     site = files["a_package"].parent
     monkeypatch.setattr(measurement, "get_loaded_module_files", lambda: frozenset({str(files["a_package"])}))
@@ -206,12 +206,12 @@ def test_a_step_takes_over_the_measurement_of_its_run_only_if_nothing_has_change
         "edited": lambda: files["a_package"].write_text("a = 22\n"),
         "installed": lambda: install(site, "a_later", "a = 2\n"),
         "removed": lambda: shutil.rmtree(site / "a_later-1.dist-info"),
-        "old": lambda: monkeypatch.setattr(measurement, "MEASURED_NS_MAX", 0),
-        "damaged": lambda: monkeypatch.setenv(measurement.MEASURED_VARIABLE, "a b c d"),
+        "old": lambda: monkeypatch.setattr(measurement, "MEASUREMENT_AGE_NS_MAX", 0),
+        "damaged": lambda: monkeypatch.setenv(measurement.MEASUREMENT_VARIABLE, "a b c d"),
     }[change]()
     measurement.inherit_distributions_from_env()
     of_step = measurement.get_process_distributions()
-    assert (of_step.taken_from_ns is not None) == (change == "none")
+    assert (of_step.parent_measured_at_ns is not None) == (change == "none")
     assert (of_step == step_of_a_run) == (change in ("none", "old", "damaged"))
 
 

@@ -117,10 +117,10 @@ def test_only_files_that_may_run_are_code(loaded: Path, monkeypatch: pytest.Monk
     assert found.find_changed_file() == ""
     assert measure_code(loaded, main=main) != found
     (loaded / "steps" / "curves.py").write_text("x = 1\n")
-    assert (found.find_changed_file(), found.find_changed_file(ran=True)) == ("steps/curves.py", "")
+    assert (found.find_changed_file(), found.find_changed_file(after_run=True)) == ("steps/curves.py", "")
     monkeypatch.setitem(sys.modules, "steps.curves", ModuleType("steps.curves"))
     sys.modules["steps.curves"].__file__ = str(loaded / "steps" / "curves.py")
-    assert found.find_changed_file(ran=True) == "steps/curves.py"
+    assert found.find_changed_file(after_run=True) == "steps/curves.py"
 
 
 @pytest.mark.slow
@@ -137,7 +137,7 @@ def test_files_that_run_in_other_ways_are_code(loaded: Path, said: str, counts: 
     main.write_text(said)
     found = measure_code(loaded, main=main)
     (loaded / counts).write_text("changed = 1\n")
-    assert found.find_changed_file() == found.find_changed_file(ran=True) == counts
+    assert found.find_changed_file() == found.find_changed_file(after_run=True) == counts
     assert measure_code(loaded, main=main) != found
 
 

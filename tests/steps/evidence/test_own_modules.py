@@ -72,7 +72,7 @@ def test_cells_and_archives_count(measure, tmp_path, monkeypatch):
         archive.writestr("zq_packed.py", "")
     monkeypatch.syspath_prepend(tmp_path / "packed.zip")
     code = measure_caller({"In": ["import zq_packed"]}, tmp_path / "lib")
-    assert list(code.outside) == [str(tmp_path / "packed.zip")]
+    assert list(code.external_digests) == [str(tmp_path / "packed.zip")]
 
 
 def test_a_review_of_a_dag_covers_its_plugins(measure, tmp_path):

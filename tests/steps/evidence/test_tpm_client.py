@@ -213,13 +213,13 @@ def answer(code, body=b""):
     ],
 )
 def test_a_bad_answer_is_explained(monkeypatch, answers, said):
-    monkeypatch.setattr(client, "PATIENCE_S", 0.1 if "time" in said else 30)
+    monkeypatch.setattr(client, "COMMAND_TIMEOUT_S", 0.1 if "time" in said else 30)
     with answering(answers) as path, pytest.raises(ConfigError, match=said):
         parse_attester(f"tpm2:{path}").get_identity()
 
 
 def test_a_late_answer_is_not_taken_for_the_next(monkeypatch):
-    monkeypatch.setattr(client, "PATIENCE_S", 0.05)
+    monkeypatch.setattr(client, "COMMAND_TIMEOUT_S", 0.05)
     with answering([None]) as path, connect_to_tpm(path) as tpm:
         for message in ("timed out", "an earlier command"):
             with pytest.raises(OSError, match=message):

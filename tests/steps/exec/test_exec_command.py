@@ -88,7 +88,7 @@ def test_what_is_left_in_another_group_is_waited_for(end: Path) -> None:
     stays = f"(read line < {end}) > /dev/null 2>&1 &"
     done = _output(sys.executable, "-c", ALONE, f"'{sys.executable}' -c '{apart}' sh -c '{stays}'")
     end.write_text("now\n")
-    assert done.splitlines()[-1] == str(process_command.CommandExit(0, left=True))
+    assert done.splitlines()[-1] == str(process_command.CommandExit(0, has_leftovers=True))
 
 
 def test_what_may_be_unfinished_is_discarded(node: FakeNode, bench: Bench, end: Path) -> None:
@@ -109,8 +109,8 @@ def test_what_is_left_of_a_command_is_told_where_orphans_are_not_adopted(
 ) -> None:
     """As on macOS."""
     monkeypatch.setattr(process_command, "_try_become_subreaper", lambda: False)
-    monkeypatch.setattr(process_command, "LEFT_WAIT_S", 0.0)
-    monkeypatch.setattr(process_command, "_UNSAID_S", 0.0 if left else 60.0)
+    monkeypatch.setattr(process_command, "LEFTOVER_WAIT_S", 0.0)
+    monkeypatch.setattr(process_command, "_SILENT_WAIT_S", 0.0 if left else 60.0)
     written = tmp_path / "written"
     said: list[str] = []
     stays = f"read line < '{end}'" if left else f"{AFTER_ITS_END}; : > '{written}'"
@@ -158,9 +158,9 @@ def test_a_signal_that_is_ignored_stays_so() -> None:
 def test_a_signal_that_comes_just_before_the_waiting_is_heard() -> None:
     with process_command._forward_signals() as signals:
         os.kill(os.getpid(), signal.SIGUSR1)
-        assert select.select([signals.woken], [], [], END_S)[0]
+        assert select.select([signals.wakeup_fd], [], [], END_S)[0]
         signals.wait_for_signal()
-        assert signals._waiting == [signal.SIGUSR1]
+        assert signals._pending_signals == [signal.SIGUSR1]
 
 
 def test_a_command_that_may_not_be_signalled_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:

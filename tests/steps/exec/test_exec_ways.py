@@ -13,7 +13,7 @@ import trio
 
 from api_calls import equip, solo
 from comity.protocol.bodies.governance import Purpose
-from comity.protocol.decision_inputs.execution_modes import APART, WAYS
+from comity.protocol.decision_inputs.execution_modes import EXECUTION_MODES, ISOLATED_ENVIRONMENTS
 from comity.protocol.serialization.envelope import decode_record
 from comity.steps.storage.samples_and_previews import SAMPLE_ROWS_MAX
 from exec_runs import Bench, Done
@@ -39,7 +39,7 @@ COUNTS = f'(echo n; seq {ROWS}) > "$COMITY_OUTPUT_MADE"; echo $COMITY_WAY'
 COPIES = 'cp "$COMITY_INPUT_A" "$COMITY_OUTPUT_MADE"'
 
 PURPOSES = (
-    *(Purpose(way, ways=(way,)) for way in WAYS),
+    *(Purpose(way, ways=(way,)) for way in EXECUTION_MODES),
     Purpose("either", ways=("sampled", "staged")),
     Purpose("tried", ways=("dry_run", "staged")),
 )
@@ -71,7 +71,7 @@ class Tried:
 
 
 async def tried(place: Path, house: RunningHouse) -> Tried:
-    record = await equip(house, subject="node/every", realms=("production", *sorted(APART)))
+    record = await equip(house, subject="node/every", realms=("production", *sorted(ISOLATED_ENVIRONMENTS)))
     return Tried(place, house, record.id.hex())
 
 

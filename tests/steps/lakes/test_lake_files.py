@@ -366,4 +366,4 @@ def test_a_delta_table_of_spark_keeps_the_year_9999(tmp_path):
     )
     lake = DeltaSnapshot(deltalake.DeltaTable(tmp_path), None, {})
     assert lake.read_table().equals(rows)
-    assert next(iter(lake.as_table_view_with_deleted_rows().parts(["valid_to"]))).equals(rows)
+    assert next(iter(lake.as_table_view_with_deleted_rows().read_columns(["valid_to"]))).equals(rows)

@@ -58,7 +58,7 @@ def compared(output, classed=PEOPLE, *plain):
     for number, table in enumerate((*plain, classed)):
         loaded.add_table(
             str(number),
-            iter_in_memory_columns(table, unchanging=True),
+            iter_in_memory_columns(table, snapshot=True),
             lambda _, is_classed=table is classed: is_classed,
         )
     columns = list(loaded.columns.values())
@@ -158,7 +158,7 @@ def test_row_numbers_cannot_be_told_from_ids_and_a_few_counts_give_no_warning():
 @pytest.mark.parametrize("name", ["email", "age", "id", "phone", "born", "balance"])
 @pytest.mark.parametrize("short", [0, N])
 def test_values_that_a_column_without_the_class_has_too_are_no_copy(name, short, monkeypatch):
-    monkeypatch.setattr(copy_matching, "CODES_MAX", short)
+    monkeypatch.setattr(copy_matching, "RETAINED_HASHES_MAX", short)
     warned = {("email", "doubtful")} if name == "email" else set()
     assert compared(column(PEOPLE[name]), PEOPLE, column(PEOPLE[name])) == warned
 
@@ -251,11 +251,9 @@ def test_a_relation_that_the_comparison_has_used_up_is_not_stored_empty():
 
 @pytest.mark.parametrize("cells_max", [0, 10**6])
 def test_a_change_of_the_input_excuses_nothing_and_earlier_loads_shrink(cells_max, monkeypatch):
-    monkeypatch.setattr(copy_matching, "KEPT_CELLS_MAX", cells_max)
+    monkeypatch.setattr(copy_matching, "RETAINED_CELLS_MAX", cells_max)
     frame, loaded = PEOPLE[["email", "name", "mobile"]].assign(twin=PEOPLE.mobile), LoadedColumns()
-    loaded.add_table(
-        "people", iter_in_memory_columns(frame, unchanging=True), {"email", "mobile"}.__contains__
-    )
+    loaded.add_table("people", iter_in_memory_columns(frame, snapshot=True), {"email", "mobile"}.__contains__)
     frame.loc[:, "name"] = frame.email
     frame.loc[:, "email"] = ""
     loaded.add_table("next", (), bool)

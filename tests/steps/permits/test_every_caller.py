@@ -23,11 +23,11 @@ from comity.steps.agent_queries.extracts import apply_permit_to_table
 from comity.steps.dbt.governed_models import BuiltRelation
 from comity.steps.dbt.restricting import restrict_model_query
 from comity.steps.enforcement.checking import require_within_permit, wrap_arrow_table
-from comity.steps.enforcement.column_names import any_case, find_allowed_columns
+from comity.steps.enforcement.column_names import find_allowed_columns, fold_case
 from comity.steps.enforcement.restriction import restrict_table
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.stored_table import verify_stored_table
-from comity.steps.storage.declared_columns import NOTHING
+from comity.steps.storage.declared_columns import NO_DECLARED_COLUMNS
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.duckdb.storage import DuckDBStorage, WrittenTable
 from comity.steps.storage.files.storage import FilesStorage
@@ -147,7 +147,7 @@ CHECKED: dict[str, tuple[Columns, PermittedOutput, list[str] | None]] = {
 
 
 def in_class(make: Callable[[pa.Table], Any]) -> Caller:
-    return lambda table, permitted, _: restrict_table(make(table), permitted, keeps_class=True).value
+    return lambda table, permitted, _: restrict_table(make(table), permitted, preserve_type=True).value
 
 
 def in_arrow(make: Callable[[pa.Table], Any]) -> Caller:
@@ -159,8 +159,10 @@ def adopted(form: Any, table: pa.Table, permitted: PermittedOutput, folder: Path
     storage = FilesStorage(AssetFolder(folder / "own", shared=False), form, narrows)
     staged = storage.stage(SLOT, storage.import_written_table(WrittenFile(folder / "written"), permitted))
     try:
-        columns = storage.verify(staged, permitted, NOTHING).columns
-        return (pq.read_table if form == "parquet" else pyarrow.csv.read_csv)(staged.beside).select(columns)
+        columns = storage.verify(staged, permitted, NO_DECLARED_COLUMNS).columns
+        return (pq.read_table if form == "parquet" else pyarrow.csv.read_csv)(staged.staging_path).select(
+            columns
+        )
     finally:
         storage.discard(staged)
 
@@ -170,7 +172,7 @@ def written_table(table: pa.Table, permitted: PermittedOutput, folder: Path) -> 
         connection.from_arrow(table).create("made")
     storage = DuckDBStorage(folder / "own.duckdb")
     prepared = storage.import_written_table(WrittenTable(folder / "written.duckdb", "made"), permitted)
-    return storage.verify(storage.stage(SLOT, prepared), permitted, NOTHING).columns
+    return storage.verify(storage.stage(SLOT, prepared), permitted, NO_DECLARED_COLUMNS).columns
 
 
 def dbt_builds(table: pa.Table, permitted: PermittedOutput, _: Path) -> pa.Table:
@@ -232,7 +234,7 @@ def results(callers: dict[str, Caller], case: str, given: Any, folder: Path) -> 
 def test_every_caller_leaves_the_same_table(
     case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(batches, "LARGE_BYTES", 1)
+    monkeypatch.setattr(batches, "LARGE_TABLE_BYTES", 1)
     found = {
         name: made.cause.code if isinstance(made, UnwritableError) else pa.table(made).to_pydict()
         for name, made in results(APPLYING, case, APPLIED[case], tmp_path).items()
@@ -259,7 +261,7 @@ def test_every_store_gives_the_same_verdict(case: str, tmp_path: Path) -> None:
 def test_only_a_database_may_give_a_listed_name_other_letters(tmp_path: Path) -> None:
     found = results(CHECKING, "", ({"EMAIL": ["e"]}, permit("email")), tmp_path)
     assert {name: each for name, each in found.items() if each == ["email"]}.keys() == {"own store", "dbt"}
-    assert find_allowed_columns(["EMAIL"], permit("email"), any_case, withheld=["Email"]) == {}
+    assert find_allowed_columns(["EMAIL"], permit("email"), fold_case, withheld=["Email"]) == {}
 
 
 def test_a_count_that_is_listed_in_other_letters_may_not_be_missing() -> None:
@@ -315,7 +317,7 @@ def test_no_table_in_python_gets_a_withheld_field_or_index_through(tmp_path: Pat
     found = results(callers, "", ({"id": [{"email": "e"}]}, permit("id")), tmp_path)
     assert {each.cause.code for each in found.values()} == {"column_not_restrictable"}
     frame = pd.DataFrame({"id": ["a"], "email": ["e"]}).set_index("email")
-    assert restrict_table(frame, permit("id"), keeps_class=True).value.to_dict() == {"id": {0: "a"}}
+    assert restrict_table(frame, permit("id"), preserve_type=True).value.to_dict() == {"id": {0: "a"}}
     assert restrict_table(frame, permit("id")).table.to_pydict() == {"id": ["a"]}
 
 

@@ -58,13 +58,13 @@ def test_values_get_the_type_of_the_terms(kind: ColumnType, cells: Any, expected
 def test_a_misfit_is_explained(kind: ColumnType, cells: Any, words: str) -> None:
     result = fitted(kind, cells)
     assert not result.sources
-    assert words in result.misfits["a"]
-    assert "`--without a`" in result.misfits["a"]
+    assert words in result.errors["a"]
+    assert "`--without a`" in result.errors["a"]
 
 
 def test_unlisted_values_need_a_mapping() -> None:
     cells, listed = ["F", "male", "U", None], ("female", "male")
-    assert "`--value a:F=female` `--value a:U=THEIRS`" in fitted("text", cells, listed).misfits["a"]
+    assert "`--value a:F=female` `--value a:U=THEIRS`" in fitted("text", cells, listed).errors["a"]
     assert fitted("text", cells, listed, F="female", U="").table["a"].to_pylist() == [
         "female",
         "male",
@@ -89,13 +89,13 @@ def pasted(advice: str) -> dict[str, str]:
     ],
 )
 def test_the_advice_for_other_codes_works_when_pasted(cells: Any, expected: list[Any]) -> None:
-    advice = fitted("integer", cells, ("0", "1")).misfits["a"]
+    advice = fitted("integer", cells, ("0", "1")).errors["a"]
     assert fitted("integer", cells, ("0", "1"), **pasted(advice)).table["a"].to_pylist() == expected
 
 
 def test_codes_without_an_evident_order_are_mapped_by_their_meaning() -> None:
     def advice(cells: Any, **mapping: str) -> str:
-        return fitted("integer", cells, ("0", "1"), **mapping).misfits["a"]
+        return fitted("integer", cells, ("0", "1"), **mapping).errors["a"]
 
     assert pasted(advice([1, 2, 9])) == dict.fromkeys(["1", "2", "9"], "THEIRS")
     assert pasted(advice([1, 2, 9], **{"9": ""})) == {"1": "0", "2": "1"}

@@ -12,7 +12,7 @@ from comity.protocol.pooling.terms import Column, TableTerms
 from comity.steps.pooling import span_cache, spans
 from comity.steps.pooling.disclosure_checks import downgrade_to_fifth_edition
 from comity.steps.pooling.isolation import IsolationCheck
-from comity.steps.pooling.layers import GROUPS
+from comity.steps.pooling.layers import GROUPS_KIND
 from comity.steps.pooling.response_history import HistoryEntry, ResponseHistory
 from comity.steps.pooling.site_table import DataCut
 from comity.steps.tables.pandas_types import pa
@@ -91,7 +91,7 @@ def test_a_figure_that_fails_in_its_own_span_leaves_no_group_behind(site):
 
 @pytest.mark.parametrize("seed", range(6))
 def test_the_bounds_never_pass_a_span_that_isolates_few_persons(seed, monkeypatch):
-    monkeypatch.setattr("comity.steps.pooling.isolation.CIRCLES", (5, 1_024) if seed % 2 else (9,))
+    monkeypatch.setattr("comity.steps.pooling.isolation.CIRCLE_ROW_LIMITS", (5, 1_024) if seed % 2 else (9,))
     random, outcomes = np.random.default_rng(seed), set()
     for _ in range(60):
         person = np.sort(random.integers(seed < 3, 13, 26))
@@ -136,7 +136,7 @@ def test_a_sample_watches_small_groups_and_refuses_what_only_the_others_tell_apa
     site.offer(table, replace(TERMS, columns=(*TERMS.columns, *bits)))
     for column in bits:
         assert is_exact(site.ask(ROWS, by=column.name))
-    name = span_cache.compute_span_key(1, 0, 5, GROUPS)
+    name = span_cache.compute_span_key(1, 0, 5, GROUPS_KIND)
     assert len(site.memory.load_cached_span(name)["coordinates"]) < 1_000
     assert site.ask(ROWS, "n < 20") == ["20"]
     for end in range(5_996, 6_000):
@@ -145,13 +145,13 @@ def test_a_sample_watches_small_groups_and_refuses_what_only_the_others_tell_apa
 
 
 def test_beyond_the_limits_new_counts_are_ranges_and_known_ones_leave(site, monkeypatch):
-    monkeypatch.setattr(spans, "NEW_FIGURES_MAX", 3)
-    monkeypatch.setattr(spans, "FIGURES_MAX", 4)
+    monkeypatch.setattr(spans, "NEW_AGGREGATES_MAX", 3)
+    monkeypatch.setattr(spans, "SPAN_AGGREGATES_MAX", 4)
     first = site.ask(f"{ROWS}, sum(x)", by="n // 21")
     assert first[4:] == ["20 to 25", "full", "20 to 25", "full", "20 to 25", "full"]
     assert is_exact(site.ask(ROWS, by="sex") + site.ask(ROWS, "n < 42") + site.ask("sum(x)", "n >= 42"))
     assert site.ask("sum(x)", "n < 10") == ["full"]
-    assert site.memory.count_independent_aggregates(site.table.numbering, 5, GROUPS) == 4
+    assert site.memory.count_independent_aggregates(site.table.numbering, 5, GROUPS_KIND) == 4
 
 
 @pytest.mark.slow
@@ -184,7 +184,7 @@ def test_a_draft_of_the_earlier_release_is_made_again_and_that_release_cannot_op
 
 
 def test_the_fifth_edition_gets_only_its_own_causes(site):
-    answer = site.draft("SELECT n // 50, count(*), sum(x), median(x) FROM t GROUP BY ALL").answer
+    answer = site.draft("SELECT n // 50, count(*), sum(x), median(x) FROM t GROUP BY ALL").response
     written, older = msgspec.json.encode(answer), msgspec.json.encode(downgrade_to_fifth_edition(answer))
     for word in (b"remainder", b"rounded", b"one_row_each"):
         assert word in written
@@ -196,7 +196,7 @@ def test_new_rows_wait_for_the_next_cut_and_corrections_do_not(site):
     first = site.ask(f"{ROWS}, sum(x)")
     later = people(110, x=[*(str(n % 7 + 5) for n in range(104)), *["no number"] * 6])
     site.offer(later.take(np.arange(110)[::-1]), TERMS, cut=DataCut("first"))
-    assert (site.ask(f"{ROWS}, sum(x)"), site.table.waiting_rows) == (first, 6)
+    assert (site.ask(f"{ROWS}, sum(x)"), site.table.rows_after_cut) == (first, 6)
     site.offer(
         people(110, x=[n % 7 + 6 for n in range(110)]), TERMS, kept=range(6, 110), cut=DataCut("first")
     )

@@ -14,7 +14,7 @@ from comity.protocol.pooling.aggregates import PooledQueryError
 from comity.protocol.pooling.terms import Column, TableTerms
 from comity.steps.pooling import response_history
 from comity.steps.pooling.column_conversion import read_offered_file
-from comity.steps.pooling.response_history import HOLD_S, ResponseHistory
+from comity.steps.pooling.response_history import DRAFT_RETENTION_S, ResponseHistory
 from comity.steps.tables.pandas_types import pa, pc
 from pooling_sites import KEY, Site, made_up_visits, open_site
 
@@ -253,7 +253,7 @@ def test_a_lost_full_or_puzzled_memory_gives_ranges(site: Site, monkeypatch: pyt
         patch.setattr(response_history, "LAYERS_MAX", 1)
         assert site.ask(figures) == coarse
     site.offer(people(id=range(500, 604), n=range(200, 304)), TERMS)
-    assert site.table.is_unrecognised
+    assert site.table.is_unrecognized
     assert site.ask(figures) == coarse
 
 
@@ -274,7 +274,7 @@ def test_a_held_draft_is_checked_again_after_a_restart(site: Site) -> None:
         True,
         False,
     ]
-    now[0] += HOLD_S + 1
+    now[0] += DRAFT_RETENTION_S + 1
     assert not reopened.commit_draft("20")
     assert site.path.stat().st_mode & 0o777 == 0o600
     assert not any(word in site.path.read_bytes() for word in (b"female", b"patient"))

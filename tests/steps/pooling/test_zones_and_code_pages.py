@@ -25,7 +25,7 @@ INSTANTS = ["2023-12-31 23:00:00+00", "2024-06-30 22:30:00.5+00", "1960-03-04 03
 
 def days(cells: Any, zone: str) -> list[str]:
     fitted = convert_to_table_terms(pa.table({"id": range(len(cells)), "at": cells}), TERMS, {}, {}, zone)
-    assert (fitted.misfits, fitted.zoned) == ({}, ["at"])
+    assert (fitted.errors, fitted.zoned_columns) == ({}, ["at"])
     return fitted.table["at"].cast(pa.string()).to_pylist()
 
 
@@ -92,7 +92,7 @@ def test_no_exact_figure_leaves_after_a_zone_has_moved_rows(tmp_path: Path, firs
         assert "--time-zone" in site.table.assumptions[0]
         assert site.ask("count(*)", by='month("at")') == ["21", "28", "20"]
         site.offer(visits_by_month(), replace(TERMS, name=name), zone="Europe/Berlin")
-        assert site.table.is_unrecognised
+        assert site.table.is_unrecognized
         assert "Earlier responses used dates" in site.table.assumptions[1]
         assert site.ask("count(*)", by='month("at")') == ["20 to 25", "20 to 25", "25 to 30"]
         site.offer(visits_by_month(), TERMS, zone="Europe/London")

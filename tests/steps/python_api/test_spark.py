@@ -106,7 +106,7 @@ def test_the_next_writer_removes_the_staging_table_of_a_killed_one(warehouse, mo
     killed, engine = Killed(warehouse.connection()), adapter.SparkEngine(warehouse.connection())
     name = engine.find_table((warehouse.schema, "export"))
     killed.replace_rows(name, ["id"], "(select 2 as id)", "")
-    ((_, commit),) = killed._pending.values()
+    ((_, commit),) = killed._pending_writes.values()
     if has_switched:
         commit()
     killed.is_dead = True

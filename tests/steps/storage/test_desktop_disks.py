@@ -63,7 +63,7 @@ def test_partitions_that_differ_in_case_have_separate_files(tmp_path, monkeypatc
     storage = FilesStorage(AssetFolder(tmp_path, shared=False), "csv")
     slots = [AssetPartition(("wards",), key + suffix) for key in ("North", "north", "NORTH")]
     if existing:
-        storage.place.write(tmp_path / build_copy_name(["wards"], existing + suffix, "csv"), b"old")
+        storage.asset_folder.write(tmp_path / build_copy_name(["wards"], existing + suffix, "csv"), b"old")
     with monkeypatch.context() as patch:
         ignore_case(patch, tmp_path)
         staged = [storage.stage(slot, PreparedFile(slot.partition.encode())) for slot in slots]

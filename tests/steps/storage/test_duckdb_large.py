@@ -16,7 +16,7 @@ import pyarrow as pa
 import pytest
 
 from comity.node.client import PermittedOutput
-from comity.steps.storage.declared_columns import NOTHING
+from comity.steps.storage.declared_columns import NO_DECLARED_COLUMNS
 from comity.steps.storage.duckdb.storage import WrittenTable
 from comity.steps.tables import batches
 from comity.steps.tables.digest import LargeTableHasher, iter_canonical_bytes
@@ -36,7 +36,7 @@ TABLE = pa.table({"n": range(ROWS), "ward": WARDS.dictionary_encode(), "empty": 
 
 @pytest.fixture(autouse=True)
 def small_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batches, "LARGE_BYTES", 100_000)
+    monkeypatch.setattr(batches, "LARGE_TABLE_BYTES", 100_000)
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def make(own: Own, value: Any) -> Any:
     """Write a version without a node."""
     storage = own.storage()
     staged = storage.stage(RELEASED, storage.prepare(batches.convert_step_output(value)))
-    found = storage.verify(staged, PERMITTED, NOTHING)
+    found = storage.verify(staged, PERMITTED, NO_DECLARED_COLUMNS)
     storage.commit_version(RELEASED, staged, b"{}")
     return found
 
@@ -153,9 +153,9 @@ def test_a_large_table_that_the_function_wrote_is_held_to_its_permit(own: Own) -
         connection.execute(f"CREATE TABLE t AS SELECT range AS n, range % 7 AS ward FROM range({ROWS})")
     storage, written = own.storage(), WrittenTable(own.scratch, "t")
     staged = storage.stage(RELEASED, storage.import_written_table(written, PERMITTED))
-    assert storage.verify(staged, PERMITTED, NOTHING).rows == ROWS
+    assert storage.verify(staged, PERMITTED, NO_DECLARED_COLUMNS).rows == ROWS
     narrow = dataclasses.replace(PERMITTED, mode="restrict", columns=["n"], all_columns=False)
     beyond = storage.stage(RELEASED, storage.import_written_table(written, narrow))
     assert (beyond.name, beyond.digest) == ("", staged.digest), "it is recorded, and not written"
     with pytest.raises(UnwritableError, match="does not allow: 'ward'"):
-        storage.verify(beyond, narrow, NOTHING)
+        storage.verify(beyond, narrow, NO_DECLARED_COLUMNS)

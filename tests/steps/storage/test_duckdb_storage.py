@@ -16,7 +16,7 @@ import pytest
 
 from comity.node.client import PermittedOutput, StartResponse
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.declared_columns import NOTHING
+from comity.steps.storage.declared_columns import NO_DECLARED_COLUMNS
 from comity.steps.storage.duckdb.connection import (
     DatabaseBusyError,
     get_catalog_name,
@@ -174,7 +174,7 @@ def test_two_slots_are_written_at_the_same_time(own: Own) -> None:
 
     def write(slot: AssetPartition) -> None:
         staged = storage.stage(slot, storage.prepare(EVERY_TYPE))
-        storage.verify(staged, PERMITTED, NOTHING)
+        storage.verify(staged, PERMITTED, NO_DECLARED_COLUMNS)
         storage.commit_version(slot, staged, b"{}")
 
     with ThreadPoolExecutor(len(slots)) as pool:

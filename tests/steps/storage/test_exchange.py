@@ -135,7 +135,7 @@ def test_an_upload_that_is_cut_at_any_call_leaves_the_old_version_or_the_new_one
 def test_an_upload_in_pieces_is_whole_or_is_not_there(
     store: BucketExchange, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(buckets, "PIECE_BYTES", 5 * 1_048_576)
+    monkeypatch.setattr(buckets, "CHUNK_BYTES", 5 * 1_048_576)
     line = Line(monkeypatch)
     cut_at_each_call(store, line, [bytes([number]) * 6_000_000 for number in (1, 2, 3)], 1)
     assert {"create_multipart_upload", "upload_part", "complete_multipart_upload"} <= set(line.methods)
@@ -264,7 +264,7 @@ def test_a_folder_that_cannot_be_listed_is_not_empty(
 def test_large_tables_travel_in_pieces_and_within_the_limit(
     store: BucketExchange, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(buckets, "PIECE_BYTES", 5 * 1_048_576)
+    monkeypatch.setattr(buckets, "CHUNK_BYTES", 5 * 1_048_576)
     data = bytes(range(256)) * 65_536
     store.write(NAME, data, sidecar(1, data))
     found = store.read(NAME, len(data))

@@ -9,7 +9,7 @@ import pytest
 
 from comity.node.client import NodeClient, ReadRequest
 from comity.steps.storage.disk.asset_folder import (
-    NEXT_FOLDER,
+    STAGING_FOLDER,
     AssetFolder,
     has_writer_exited,
     list_staged_files,
@@ -28,7 +28,7 @@ def place(tmp_path: Path) -> AssetFolder:
 
 
 def staged_in(place: AssetFolder) -> list[str]:
-    return sorted(each.name for each in (place.root / NEXT_FOLDER).iterdir())
+    return sorted(each.name for each in (place.root / STAGING_FOLDER).iterdir())
 
 
 def test_what_a_writer_that_lives_has_staged_is_left_alone(node: FakeNode, place: AssetFolder) -> None:
@@ -70,7 +70,7 @@ def test_what_a_writer_has_staged_that_ends_while_the_node_is_asked_is_left_alon
 
 def test_bytes_that_were_not_whole_when_their_writer_ended_go(place: AssetFolder) -> None:
     path = place.root / "a.csv"
-    beside = path.parent / NEXT_FOLDER / f"{path.name}.{'0' * 16}"
+    beside = path.parent / STAGING_FOLDER / f"{path.name}.{'0' * 16}"
     beside.parent.mkdir(parents=True)
     lock = WriterLock(get_lock_path(beside))
     get_partial_path(beside).write_bytes(DATA[:2])

@@ -61,7 +61,7 @@ def readings(data: bytes, folder: Path) -> list[Any]:
         ParquetTable(data).read_all(),
         to_batch_reader(ParquetTable(data)).read_all(),
         read_offered_file(file),
-        *seen.parts(seen.names),
+        *seen.read_columns(seen.names),
     ]
 
 
@@ -126,7 +126,9 @@ def test_checks_see_the_columns_of_any_csv_file(tmp_path: Path, separator: str, 
     (file := tmp_path / "t.csv").write_text("email;kg\na@b.example;61,5\n".replace(";", separator), encoding)
     seen = inspect_table_path(file)
     assert seen is not None
-    assert [part.to_pylist() for part in seen.parts(seen.names)] == [[{"email": "a@b.example", "kg": "61,5"}]]
+    assert [part.to_pylist() for part in seen.read_columns(seen.names)] == [
+        [{"email": "a@b.example", "kg": "61,5"}]
+    ]
     assert measure_declared_location(file, "")[0].columns == ("email", "kg")
 
 

@@ -67,7 +67,7 @@ def test_a_frame_can_be_restricted(name):
     actual = read(write(frame, NO_IDS))
     assert (list(actual.index), list(actual.columns)) == (list(frame.index), list(frame.columns))
     assert actual.astype(str).to_numpy().tolist() == frame.astype(str).to_numpy().tolist()
-    assert_same(restrict_table(frame, NO_IDS, keeps_class=True).value, frame)
+    assert_same(restrict_table(frame, NO_IDS, preserve_type=True).value, frame)
 
 
 def test_pandas_itself_reads_the_flat_table():
@@ -136,7 +136,7 @@ def test_categories_of_withheld_rows_are_not_written(grades):
     assert str(SECRET) not in dump(data)
     assert list(read(data).index.categories) == [grades[2], grades[0]]
     stored = pq.read_table(io.BytesIO(write(frame)))
-    assert str(SECRET) not in str(restrict_table(stored, permit, keeps_class=True).value.schema.metadata)
+    assert str(SECRET) not in str(restrict_table(stored, permit, preserve_type=True).value.schema.metadata)
 
 
 def test_an_export_has_no_pii_in_its_index_or_unused_categories():
@@ -160,7 +160,7 @@ def test_an_export_has_no_pii_in_its_index_or_unused_categories():
 def test_labels_that_could_bypass_the_permit_are_refused(frame):
     for value, keeps_class in ((frame, False), (frame, True), (convert_to_arrow(frame), False)):
         with pytest.raises(UnwritableError, match="policy") as raised:
-            restrict_table(value, NO_IDS, keeps_class=keeps_class)
+            restrict_table(value, NO_IDS, preserve_type=keeps_class)
         assert str(SECRET) not in str(raised.value)
 
 

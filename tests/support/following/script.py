@@ -106,5 +106,5 @@ def copy_again(place, asset, lineage):
     """The retry of a store. No step can read a version whose voucher has ended."""
     copies = for_ministry(place).get_partner_copies("clinic.example", AssetPartition(tuple(asset.split("/"))))
     copies.write_copies(
-        NodeClient.from_directory(place / "clinic"), lineage["target"], None, read_sidecar(copies.own)
+        NodeClient.from_directory(place / "clinic"), lineage["target"], None, read_sidecar(copies.source_path)
     )
